@@ -22,7 +22,7 @@ _VIOLATION = re.compile(
     re.DOTALL,
 )
 #: A field of a template that holds a member's ID, or a list of them.
-_MEMBER_FIELD = re.compile(r"(?:\bnode |\bleader |\[)\{(\d+)\}")
+_MEMBER_FIELD = re.compile(r"(?:\bmember |\bleader |\[)\{(\d+)\}")
 #: The notes about the lab's clients, as templates.
 _CLIENT_NOTES = {
     template: re.compile(re.sub(r"\{\d\}", "(.+)", template))

@@ -104,7 +104,7 @@ class Invariants:
 
     def __init__(self) -> None:
         """Start with an empty history. Call ``restarted`` for each node before its first step."""
-        self.name: Callable[[int], str] = "node {}".format  # names a node in a violation
+        self.name: Callable[[int], str] = "member {}".format  # names a member in a violation
         self.leaders: dict[int, int] = {}  # term -> node
         self.committed: list[Entry] = []  # entries committed on any node; position k holds index k + 1
         self._commit_terms: list[int] = []  # the committing node's term, aligned with ``committed``
@@ -371,14 +371,14 @@ class Invariants:
         """Check that all nodes derive the same configuration from the same entry."""
         known = self._configurations.setdefault(meta.index, meta)
         if known != meta:
-            description = f"{self.name(node_id)} derived {meta}, but another node derived {known}"
+            description = f"{self.name(node_id)} derived {meta}, but another member derived {known}"
             raise RuleViolation("configuration", description, [ObjectId.entry(meta.index), _MEMBERSHIP])
 
 
 def _check_new_entries_not_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
     """Check that queuing entries from ``first`` for writing does not mark any entry as durable."""
     if after.persisted_index > min(before.persisted_index, first - 1):
-        description = f"node {node_id} treats its log as durable up to {after.persisted_index}"
+        description = f"member {node_id} treats its log as durable up to {after.persisted_index}"
         description += f", but persisted {before.persisted_index} and must still write from {first}"
         raise RuleViolation("durable", description, [ObjectId.entry(first)])
 

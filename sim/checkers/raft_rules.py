@@ -78,7 +78,7 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
         _check_commit_from_vote(step, message)
     elif after.commit_index != before.commit_index and before.leadership is None:
         has_source = type(message) in _FROM_LEADER or type(event) is SnapshotInstalled
-        _require(has_source, "commit (5.3)", "a follower commits only what another node has committed")
+        _require(has_source, "commit (5.3)", "a follower commits only what another member has committed")
     if message is not None and message.term < before.current_term and type(message) not in _ANY_TERM:
         _check_stale(step, message)
         # The remaining rules treat the step as if it had received no message.
@@ -101,7 +101,7 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
         _require(
             meta_of(after.configuration, reported.index, reported.term) == reported,
             "membership (thesis 4.1)",
-            "a node uses the configuration of its last change or snapshot",
+            "a member uses the configuration of its last change or snapshot",
         )
     check_progress(before, event, effects, after)
 
@@ -127,14 +127,14 @@ def _check_commit_from_vote(step: _Step, message: VoteRequest | VoteReply) -> No
     may_learn = before.leadership is None and before.installing is None
     if may_learn and before.log.term_at(message.commit_index) == message.commit_term:
         expected = max(expected, message.commit_index)
-    text = "a vote message commits the entry that it names exactly if the node has that entry"
+    text = "a vote message commits the entry that it names exactly if the member has that entry"
     _require(step.after.commit_index == expected, "commit (5.3)", text)
 
 
 def _check_stale(step: _Step, message: Message) -> None:
     """Check that a message of an older term has no effect, and that its sender learns the current term."""
     if type(message) in (VoteRequest, VoteReply):  # these may still advance commitIndex
-        _require(not any(map(voted_for, step.sent)), "term (5.1)", "a node votes only in its current term")
+        _require(not any(map(voted_for, step.sent)), "term (5.1)", "a member votes only in its current term")
     else:
         # Any step releases the entries that are committed and durable, whatever its input is.
         unchanged = replace(step.after, released_index=step.before.released_index) == step.before
@@ -157,7 +157,7 @@ def _check_term(step: _Step) -> None:
         is_persisted = hard_state is not None and (hard_state.current_term, hard_state.voted_for) == vote
         _require(is_persisted, "durability (figure 2)", "a new term or vote is persisted")
         is_first_vote = after.current_term > before.current_term or not before.voted_for
-        _require(is_first_vote, "vote (5.2)", "a node votes at most once per term")
+        _require(is_first_vote, "vote (5.2)", "a member votes at most once per term")
     # A node with a live leader may reject a RequestVote without adopting its term (``_check_vote``), and
     # TimeoutNow makes it a candidate.
     if message is None or message.term <= before.current_term or type(message) in (VoteRequest, TimeoutNow):
@@ -166,7 +166,7 @@ def _check_term(step: _Step) -> None:
     is_granted_pre_vote = type(message) is VoteReply and message.pre_vote and message.vote_granted
     if not is_granted_pre_vote:
         follows = (after.current_term, after.role) == (message.term, Role.FOLLOWER)
-        _require(follows, "term (5.1)", "a node becomes a follower when it sees a higher term")
+        _require(follows, "term (5.1)", "a member becomes a follower when it sees a higher term")
 
 
 def _check_durability(step: _Step) -> None:
@@ -225,7 +225,7 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
         return
     if _protects_leader(before) and not request.forced:
         ignored = not granted and after.current_term == before.current_term
-        _require(ignored, "vote (thesis 4.2.3)", "a node with a live leader rejects candidates")
+        _require(ignored, "vote (thesis 4.2.3)", "a member with a live leader rejects candidates")
     else:
         _require(
             granted == is_up_to_date, "vote (5.2)", "an up-to-date candidate of a new term gets the vote"
@@ -338,7 +338,7 @@ def _check_election(step: _Step) -> None:
     text = "a candidate counts only votes of its campaign"
     _require(votes.issuperset(after.granted), "election (5.2)", text)
     if after.current_term > before.current_term and before.config.pre_vote and not is_forced:
-        text = "a node increments its term only after a quorum of pre-votes"
+        text = "a member increments its term only after a quorum of pre-votes"
         _require(is_quorum(before.configuration, votes), "pre-vote (thesis 9.6)", text)
     if after.leadership is not None:
         _check_new_leader(step, after.leadership, votes)

@@ -57,9 +57,9 @@ class GuardedWorld(World):
         before = node.state
         super().step(node, event)
         if node.state.voted_for == foreigner != before.voted_for:
-            raise RuleViolation("votes", f"node {node.node_id} votes for a log without its incarnation")
+            raise RuleViolation("votes", f"member {node.node_id} votes for a log without its incarnation")
         if node.state.leader_id == foreigner != before.leader_id:
-            raise RuleViolation("follows", f"node {node.node_id} follows a log without its incarnation")
+            raise RuleViolation("follows", f"member {node.node_id} follows a log without its incarnation")
 
     def _run_effects(self, node: ModelMember, effects: Effects) -> None:
         for entry in effects.entries:
@@ -67,7 +67,9 @@ class GuardedWorld(World):
                 own_id = claim_of(node).incarnation.id
                 _, writer_id = self._written.setdefault(id(entry), (entry, own_id))
                 if not own_id or writer_id != own_id:
-                    raise RuleViolation("mixes", f"node {node.node_id} stores {entry} of another incarnation")
+                    raise RuleViolation(
+                        "mixes", f"member {node.node_id} stores {entry} of another incarnation"
+                    )
         super()._run_effects(node, effects)
 
 

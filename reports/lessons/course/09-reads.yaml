@@ -85,7 +85,7 @@ stages:
     caption:
       en: With the rule disabled, n1 immediately returns x=1. But x=2 was committed before the read started, so this stale read violates linearizability.
       zh: 禁用规则后，n1 立即返回 x=1。但 x=2 在读请求开始之前就已提交，这次过期读违反了线性一致性。
-    expect: "broken: read linearizability: node"
+    expect: "broken: read linearizability: member"
     because: ReadIndex quorum check
   - chapter: {en: A new leader, zh: 新领导者}
     quiet: true

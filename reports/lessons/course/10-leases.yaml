@@ -65,7 +65,7 @@ stages:
     caption:
       en: n1 resumes. Its clock has not advanced, so the lease appears valid, and it returns the stale value x=1. No rule is disabled here. Lease reads are only as reliable as the clocks.
       zh: n1 恢复运行。它的时钟没有前进，租约看起来仍然有效，于是返回过期的值 x=1。这里没有禁用任何规则。租约读的正确性取决于时钟。
-    expect: "broken: read linearizability: node"
+    expect: "broken: read linearizability: member"
     because: read_only_lease
 exercises:
   - en: How many heartbeats does a read cost without leases? When is that too expensive?

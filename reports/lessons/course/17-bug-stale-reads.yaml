@@ -28,7 +28,7 @@ stages:
     caption:
       en: n2 becomes leader, and Bob acquires the lock. Ann reads from n1, sees "free", and enters the critical section too.
       zh: n2 成为领导者，鲍勃获得锁。安从 n1 读到“free”，也进入了临界区。
-    expect: "broken: read linearizability: node"
+    expect: "broken: read linearizability: member"
     because: ReadIndex quorum check
   - chapter: {en: With the fix, zh: 修复之后}
     do: [*start, *partition, *read]

@@ -143,11 +143,11 @@ class _Cluster:
         moved_state = self.nodes[moved].state
         for node, other in self.nodes.items():
             if observation.log_changed and node != moved and not logs_agree(moved_state.log, other.state.log):
-                description = f"nodes {moved} and {node} share an entry but differ before it"
+                description = f"members {moved} and {node} share an entry but differ before it"
                 raise RuleViolation("log matching", description)
         for peer, match_index in observation.matches:
             if not match_index_valid(moved_state, self.nodes[peer].state, match_index):
-                description = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
+                description = f"leader {moved} has an incorrect match index {match_index} for member {peer}"
                 raise RuleViolation("match index", description)
 
 

@@ -307,7 +307,7 @@ class Interner:
         if changes.log_changed:
             for position, other in enumerate(nodes):
                 if position != moved_position and not self._logs_agree(nodes[moved_position], other):
-                    description = f"nodes {moved_id} and {position + 1} share an entry but differ before it"
+                    description = f"members {moved_id} and {position + 1} share an entry but differ before it"
                     return Violation("log matching", description)
         for peer_id, match_index in changes.matches:
             leader = self.model(nodes[moved_position]).state
@@ -315,7 +315,7 @@ class Interner:
             if not match_index_valid(leader, peer, match_index):
                 return Violation(
                     "match index",
-                    f"leader {moved_id} has an incorrect match index {match_index} for node {peer_id}",
+                    f"leader {moved_id} has an incorrect match index {match_index} for member {peer_id}",
                 )
         return None
 

@@ -163,8 +163,8 @@ class _Execution:
             if self.steps is not None:
                 self.steps.append((event, Raised.of(error), state))
             if isinstance(error, Corruption):
-                raise RuleViolation("corruption", f"node {state.config.node_id}: {error}") from error
-            description = f"node {state.config.node_id} at {event}: {type(error).__name__}: {error}"
+                raise RuleViolation("corruption", f"member {state.config.node_id}: {error}") from error
+            description = f"member {state.config.node_id} at {event}: {type(error).__name__}: {error}"
             raise RuleViolation("core failed", description) from error
         _check_step(state, after, effects)
         if self.steps is not None:
@@ -234,7 +234,7 @@ class _Execution:
         try:
             state = restart(config, hard_state, disk.entries(1, disk.last_index))
         except ValueError as error:
-            violation = Violation("lost on disk", f"node {config.node_id} cannot start: {error}")
+            violation = Violation("lost on disk", f"member {config.node_id} cannot start: {error}")
             return StepResult(io_mode, self.before, self.sent_messages(), None, violation)
         if self.steps is not None:
             self.steps.append((None, Effects(), state))
@@ -380,13 +380,13 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
     node = after.config.node_id
     if after.current_term < before.current_term:
         raise RuleViolation(
-            "term", f"node {node} regressed from {before.current_term} to {after.current_term}"
+            "term", f"member {node} regressed from {before.current_term} to {after.current_term}"
         )
     if after.commit_index < before.commit_index:
-        description = f"node {node} regressed from {before.commit_index} to {after.commit_index}"
+        description = f"member {node} regressed from {before.commit_index} to {after.commit_index}"
         raise RuleViolation("commit index", description)
     if after.commit_index > after.log.last_index:
-        description = f"node {node} committed {after.commit_index} of {after.log.last_index} entries"
+        description = f"member {node} committed {after.commit_index} of {after.log.last_index} entries"
         raise RuleViolation("commit beyond log", description)
     if after.leadership is not None and after.commit_index > before.commit_index:
         check_commit_quorum(node, after)
@@ -403,7 +403,7 @@ def _check_only_appends(before: RaftState, after: RaftState, effects: Effects) -
     overwrites = bool(effects.entries) and effects.entries[0].index != next_index
     if overwrites or after.log.last_index < before.log.last_index:
         node = after.config.node_id
-        raise RuleViolation("leader append-only", f"node {node} changed its log before {next_index}")
+        raise RuleViolation("leader append-only", f"member {node} changed its log before {next_index}")
 
 
 def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
@@ -418,7 +418,7 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
                 description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                 raise RuleViolation("joint safety", description)
     if meta_of(configuration, meta.index, meta.term) != meta:
-        description = f"node {state.config.node_id} derived {meta}, but its log gives {configuration}"
+        description = f"member {state.config.node_id} derived {meta}, but its log gives {configuration}"
         raise RuleViolation("configuration", description)
 
 

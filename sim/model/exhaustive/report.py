@@ -145,7 +145,7 @@ def _print_result(finding: search.Finding, moves: tuple[Move, ...]) -> None:
     speed = finding.states / max(finding.cpu_seconds, 1e-9)
     click.echo(
         f"{finding.states} states and {finding.transitions} transitions, up to {finding.depth} moves "
-        f"deep, from {finding.node_states} node states and {finding.messages} messages\n"
+        f"deep, from {finding.node_states} member states and {finding.messages} messages\n"
         f"{finding.cpu_seconds:.1f} CPU seconds, {speed:.0f} states/s, {finding.memory_mb} MB"
     )
     if finding.verdict == "unknown":

@@ -140,17 +140,18 @@ def describe_move(move: Move) -> str:
     if move.kind == Kind.DELIVER:
         assert move.message is not None
         suffix = " (and stays in flight)" if move.again else ""
-        text = f"{type(move.message).__name__} from node {move.message.sender} arrives at node {node}{suffix}"
+        name = type(move.message).__name__
+        text = f"{name} from member {move.message.sender} arrives at member {node}{suffix}"
     else:
         text = {
-            Kind.CAMPAIGN: f"node {node}'s election timeout fires",
-            Kind.PROPOSE: f"a client proposes entry {move.number} at node {node}",
-            Kind.BEAT: f"node {node} sends heartbeats",
-            Kind.CRASH: f"node {node} crashes and restarts",
-            Kind.READ: f"a client reads at node {node}",
-            Kind.SYNC: f"node {node}'s slow write is durable",
-            Kind.CHANGE: f"configuration change {move.number} is proposed at node {node}",
-            Kind.APPLY: f"node {node}'s state machine resumes",
-            Kind.TRANSFER: f"node {node} is asked to transfer leadership to node {move.number}",
+            Kind.CAMPAIGN: f"member {node}'s election timeout fires",
+            Kind.PROPOSE: f"a client proposes entry {move.number} at member {node}",
+            Kind.BEAT: f"member {node} sends heartbeats",
+            Kind.CRASH: f"member {node} crashes and restarts",
+            Kind.READ: f"a client reads at member {node}",
+            Kind.SYNC: f"member {node}'s slow write is durable",
+            Kind.CHANGE: f"configuration change {move.number} is proposed at member {node}",
+            Kind.APPLY: f"member {node}'s state machine resumes",
+            Kind.TRANSFER: f"member {node} is asked to transfer leadership to member {move.number}",
         }[move.kind]
     return text + _IO_MODE_SUFFIXES[move.how]

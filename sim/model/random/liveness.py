@@ -104,7 +104,7 @@ def _check_catch_up(world: World, chosen: Sequence[ModelMember], limit_us: int) 
         if not behind:
             return
         if world.now >= deadline_us:
-            description = f"nodes {behind} did not commit entry {goal_index} in {limit_us // 1000} ms"
+            description = f"members {behind} did not commit entry {goal_index} in {limit_us // 1000} ms"
             raise RuleViolation("liveness", description)
         world.run_until(world.now + _POLL_INTERVAL_US)
 
@@ -142,7 +142,9 @@ def _check_stable_leader(world: World, chosen: Sequence[ModelMember]) -> None:
     world.has_late_cuts = True
     world.run_until(world.now + _PARTIAL_PARTITION_US)
     if leader.state.leadership is None or leader.state.current_term != term:
-        description = f"leader {leader.node_id} was deposed although only node {follower} could not reach it"
+        description = (
+            f"leader {leader.node_id} was deposed although only member {follower} could not reach it"
+        )
         raise RuleViolation("stable leader", description)
 
 

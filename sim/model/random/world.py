@@ -363,7 +363,9 @@ class World:
     def _begin_apply(self, node: ModelMember, last: Entry) -> None:
         """Schedule the apply of the entries up to ``last``. Raise ``RuleViolation`` if it is not durable."""
         if node.disk.term_at(last.index) != last.term:
-            raise RuleViolation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
+            raise RuleViolation(
+                "applied before durable", f"member {node.node_id} may apply entry {last.index}"
+            )
         self._schedule_apply(node, last.index)
 
     def _schedule_apply(self, node: ModelMember, index: int) -> None:
@@ -624,7 +626,7 @@ class World:
                 base_term=disk.base_term,
             )
         except ValueError as error:
-            raise RuleViolation("lost on disk", f"node {node.node_id} cannot start: {error}") from error
+            raise RuleViolation("lost on disk", f"member {node.node_id} cannot start: {error}") from error
         node.apply_end = self.now
         node.update_digest(node.state)
         self.invariants.restarted(node.node_id, node.state)
@@ -676,7 +678,7 @@ def _describe_broken_promise(message: Message, disk: Disk) -> str:
         promise = f"its vote for {voted_for(message)}"
     durable = disk.hard_state
     on_disk = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
-    claim = f"node {message.sender} confirmed {promise} to node {message.to} in term {message.term}"
+    claim = f"member {message.sender} confirmed {promise} to member {message.to} in term {message.term}"
     return f"{claim}, but has {on_disk} on disk"
 
 
@@ -688,7 +690,7 @@ def _leads_member(node: ModelMember, member: int) -> bool:
 
 def _violation_from(node_id: int, event: Event, error: Exception) -> RuleViolation:
     rule = "corruption" if isinstance(error, Corruption) else "core failed"
-    return RuleViolation(rule, f"node {node_id} at {event}: {type(error).__name__}: {error}")
+    return RuleViolation(rule, f"member {node_id} at {event}: {type(error).__name__}: {error}")
 
 
 class Links:

@@ -77,7 +77,7 @@ def test_stale_read_index_is_detected() -> None:
         assert [read.context for read in reads] == [7]
         found.append(_found(checker))
     assert found[0] == []
-    assert "node 1 got read index 1, but 2 was committed before the request" in found[1][0]
+    assert "member 1 got read index 1, but 2 was committed before the request" in found[1][0]
 
 
 def test_unwritten_entry_marked_durable_is_detected() -> None:
@@ -130,7 +130,7 @@ def test_probe_read_detects_new_leader_serving_too_early(
         assert state.role == raft.Role.LEADER and leader_lease.valid(state) and state.commit_index == 0
         found.append(_found(checker))
     assert found[0] == []
-    assert "node 1 would serve reads at index 0 in term 2, but 1 is committed" in found[1][0]
+    assert "member 1 would serve reads at index 0 in term 2, but 1 is committed" in found[1][0]
 
 
 def _response_from_3(message: raft.Message) -> raft.Message | None:

@@ -18,7 +18,9 @@ FIGURE_2 = HERE / "figure2.py"  # parts 1 to 4, without a no-op entry
 REFERENCE = HERE / "solutions" / "reference.py"
 STYLES = HERE / "solutions" / "styles.py"
 #: A name for a server that reports must not use. They call the server with ID 2 "n2".
-OTHER_NAME = re.compile(r"\b(servers?|nodes?|leader|votes for|message from|votes of|members are) \[?\d")
+OTHER_NAME = re.compile(
+    r"\b(servers?|nodes?|members?|leader|votes for|message from|votes of|members are) \[?\d"
+)
 #: The methods that the style WithPreVote needs, for the server of figure 2.
 _FIXED_MEMBERS = """
 Raft.peers = lambda self: self.others
