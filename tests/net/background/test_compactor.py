@@ -8,40 +8,45 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Machine
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.compactor import Compactor
+from tercet.net.node.pending import Done
 from tercet.net.world import World
 
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+    set_leading,
+)
 from tests.support.simulated_host import run_in_world
 
 HOUR = 3600.0
 
 
 class Member:
-    """A fake member whose revision grows by 1 per second. Records its compactions."""
-
-    requests = property(lambda self: self)
+    """A leader whose revision grows by 1 per second. Records its compactions."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.machine = Machine()
-        self.is_leader = True
+        self.node = idle_node(world, is_leader=True)
+        Responder(self.node, self.on_proposal)
         self.fails = False
         self.compacted: list[tuple[float, int]] = []
 
     async def grow(self) -> None:
         while True:
             await self.world.clock.sleep(1.0)
-            self.machine.store.revision += 1
+            self.node.machine.store.revision += 1
 
-    async def propose_and_wait(self, kind: int, payload: bytes) -> object:
+    def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
         assert kind == Command.COMPACTION
         if self.fails:
-            raise rpc_errors.TIMEOUT.fresh()
+            done(rpc_errors.TIMEOUT)
+            return
         revision = rpc.CompactionRequest.FromString(payload).revision
         self.compacted.append((round(self.world.clock.monotonic()), revision))
-        return None
+        done(ApplyResult(1, 1, 1))
 
 
 def run(
@@ -51,14 +56,16 @@ def run(
 
     async def body(world: World) -> Member:
         member = Member(world)
-        member.is_leader, member.fails = leads_from == 0.0, fails
+        set_leading(member.node, leads_from == 0.0)
+        member.fails = fails
         began = world.clock.monotonic()
         world.disk.make_dirs("/data/member")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(member.grow)
-            nursery.start_soon(Compactor(world, member, "/data", mode, retention).run)
+            nursery.start_soon(Compactor(world, member.node, "/data", mode, retention).run)
             await world.clock.sleep(leads_from)
-            member.is_leader, member.fails = True, False
+            set_leading(member.node, True)
+            member.fails = False
             await world.clock.sleep(seconds - leads_from)
             nursery.cancel_scope.cancel()
         member.compacted = [(round(at - began), revision) for at, revision in member.compacted]
@@ -110,7 +117,7 @@ def run_with_restarts(
             nursery.start_soon(member.grow)
             for _ in range(starts):
                 with world.clock.timeout(uptime):
-                    await Compactor(world, member, "/data", mode, retention).run()
+                    await Compactor(world, member.node, "/data", mode, retention).run()
                 between(world)
             nursery.cancel_scope.cancel()
         return [(at - began, revision) for at, revision in member.compacted]

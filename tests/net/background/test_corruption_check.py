@@ -11,41 +11,44 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
-from tercet.core.machine import Alarm, Command, Machine, encode_command
+from tercet.core.machine import Alarm, Command
 from tercet.core.members import MemberView
-from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.corruption_check import CorruptionCheck
 from tercet.net.config.member_config import MemberConfig
+from tercet.net.connections.channel import Identity
 from tercet.net.member import run_member
+from tercet.net.node.pending import Done
 from tercet.net.world import World
 
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+)
 from tests.support.simulated_host import run_in_world
 
 
 class Member:
-    """A fake member that calls its peers directly."""
-
-    requests = property(lambda self: self)
+    """A member that calls its peers directly."""
 
     def __init__(self, member_id: int, all_members: dict[int, Member]) -> None:
         self.member_id = member_id
-        self.machine = Machine()
+        self.node = idle_node(identity=Identity(1, member_id), is_leader=member_id == 1)
+        self.apply = Responder(self.node, self.on_proposal).apply
+        self.machine = self.node.machine
         self.machine.members.load([MemberView(i, "", ()) for i in (1, 2, 3)], [])
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
-        self.is_leader = member_id == 1
         self._all = all_members
+        for other in all_members.values():
+            other.node.links.connected_at[member_id] = 0.0
+            self.node.links.connected_at[other.member_id] = 0.0
         all_members[member_id] = self
 
     def put(self, value: bytes) -> None:
         self.apply(Command.PUT, rpc.PutRequest(key=b"k", value=value).SerializeToString())
 
-    def apply(self, kind: Command, payload: bytes) -> object:
-        data = encode_command(kind, 1, 1, payload)
-        return self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
-
-    def connected_since(self, member_id: int) -> float | None:
-        return 0.0 if member_id in self._all else None
+    def new_check(self, world: World, *intervals: float) -> CorruptionCheck:
+        return CorruptionCheck(world, self.node, self, *intervals, peer_timeout=1.0)
 
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         self.calls[method] = handler
@@ -55,15 +58,12 @@ class Member:
             raise rpc_errors.TIMEOUT.fresh()
         return await self._all[member_id].calls[method](payload)
 
-    async def propose_and_wait(self, kind: int, payload: bytes) -> object:
+    def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
         if kind == Command.CAPTURE_STATE:
             for other in self._all.values():
                 if other is not self:
-                    other.apply(Command(kind), payload)
-        return self.apply(Command(kind), payload)
-
-    def read_index(self, done: Callable[[None], None]) -> None:
-        done(None)
+                    other.apply(kind, payload)
+        done(self.apply(kind, payload))
 
 
 Change = Callable[[dict[int, Member]], None]
@@ -77,12 +77,13 @@ def run_check(
 
     async def body(world: World) -> tuple[Alarm, ...]:
         members: dict[int, Member] = {}
-        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 1.0, peer_timeout=1.0) for i in (1, 2, 3)]
+        found = [Member(i, members).new_check(world, 1.0) for i in (1, 2, 3)]
         for member in members.values():
             for number in range(5):
                 member.put(b"%d" % number)
         change(members)
         members.pop(absent, None)
+        members[1].node.links.connected_at.pop(absent, None)
         first = found[0]
         check = first.check_compaction if compaction else first.check_at_start if at_start else first.check
         await check()
@@ -179,7 +180,7 @@ def test_lagging_or_differently_compacted_member_is_not_compared() -> None:
 def test_leader_runs_the_check_periodically() -> None:
     async def body(world: World) -> tuple[Alarm, ...]:
         members: dict[int, Member] = {}
-        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 10.0, peer_timeout=1.0) for i in (1, 2, 3)]
+        found = [Member(i, members).new_check(world, 10.0) for i in (1, 2, 3)]
         for member in members.values():
             member.put(b"%d" % (member.member_id == 2))
         with world.clock.timeout(25.0):
@@ -227,9 +228,7 @@ def test_compaction_check_passes_with_lagging_members() -> None:
 def test_compaction_check_repeats_until_every_member_has_compacted() -> None:
     async def body(world: World) -> tuple[tuple[Alarm, ...], tuple[Alarm, ...]]:
         members: dict[int, Member] = {}
-        found = [
-            CorruptionCheck(world, *[Member(i, members)] * 2, 0.0, 10.0, peer_timeout=1.0) for i in (1, 2, 3)
-        ]
+        found = [Member(i, members).new_check(world, 0.0, 10.0) for i in (1, 2, 3)]
         for member in members.values():
             for number in range(5):
                 member.put(b"other" if (member.member_id, number) == (3, 4) else b"%d" % number)
@@ -250,7 +249,7 @@ def test_an_absent_peer_is_logged_as_not_connected() -> None:
     async def body(world: World) -> str:
         member = Member(1, {})
         member.put(b"value")
-        await CorruptionCheck(world, member, member, 1.0, peer_timeout=1.0).check()
+        await member.new_check(world, 1.0).check()
         return str(world.probe.lines)
 
     assert "not connected" in run_in_world(body)

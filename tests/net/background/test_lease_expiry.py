@@ -16,36 +16,46 @@ from tercet.core.auth.commands import wrap
 from tercet.core.auth.values import Identity
 from tercet.core.command import ApplyResult, Command, encode_command
 from tercet.core.errors import TercetError
-from tercet.core.lease.lessor import Lessor
 from tercet.core.mvcc.incremental import finish
-from tercet.core.raft.log import log_of
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.common.work import DEADLINE_SECONDS
+from tercet.net.node.node import Node
+from tercet.net.node.pending import PendingProposals
 from tercet.sim.simulation import Simulation
 
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+    set_leading,
+    set_state,
+)
 from tests.support.net.membership import leader_of
 from tests.support.net.work_report import RecordedWork
 from tests.support.simulated_cluster import run_checked
+
+
+def first_leader() -> Node:
+    """Return the leader of term 1, which has applied an entry of that term."""
+    node = idle_node(is_leader=True)
+    node.term = node.machine.applied_term = 1
+    return node
 
 
 @pytest.mark.parametrize("ends", [True, False])
 @pytest.mark.parametrize("is_known", [True, False])
 def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is_known: bool) -> None:
     """While the expiry is in flight, a new leader may take over and restart the lease."""
-    lessor, now, proposed = Lessor(), [0.0], []
+    node = first_leader()
+    lessor, now, proposed = node.machine.lessor, [0.0], []
     lessor.grant(7, 2, term=1)
-    node: Any = SimpleNamespace(
-        machine=SimpleNamespace(lessor=lessor, applied_term=1), term=1, leader_id=1, is_leader=True,
-        on_soft_state=[], register=lambda *_: None, read_index=lambda done: done(None),
-        propose=lambda *proposal: proposed.append(proposal),
-    )  # fmt: skip
-    node.requests = node
+    Responder(node, lambda *proposal: proposed.append(proposal))
+    calls: Any = SimpleNamespace(register=lambda *_: None)
     world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))
-    expirer = LeaseExpirer(world, node, node, election_timeout=1.0)
+    expirer = LeaseExpirer(world, node, calls, election_timeout=1.0)
     now[0] = 2.5
     if is_known:
         expirer._expire_overdue()
@@ -65,7 +75,7 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
             assert len(proposed) == 1
             if ends:
                 lessor.remove(7)
-            node.is_leader = False
+            set_leading(node, False)
             node.on_soft_state[0](None)
 
     trio.run(step_down)
@@ -75,50 +85,43 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
 class Leader:
     """A leader with lease 7 of 3 s. The test decides when its reads and proposals complete."""
 
-    requests = property(lambda self: self)
-
-    term = leader_id = 1
-    is_leader = True
-    pending_proposals = 0
-    limits = SimpleNamespace(request_timeout=5.0)
-
     def __init__(self, clock: MockClock, checkpoint_interval: float | None) -> None:
-        self.pause = clock.jump
-        self.lessor = Lessor()
+        self.clock = clock
+        self.node = first_leader()
+        self.responder = Responder(self.node, lambda *proposal: self.on_proposal(*proposal))
+        self.lessor = self.node.machine.lessor
         self.lessor.grant(7, 3, term=1)
-        self.machine = SimpleNamespace(lessor=self.lessor, applied_term=1)
-        self.on_soft_state: list[Any] = []
         self.calls: dict[str, Any] = {}
         self.register = self.calls.__setitem__
-        self.applied_index = self.commit_index = 0
-        self.state = SimpleNamespace(log=log_of(()))
-        self.has_quorum = True
-        self.reads: list[Any] = []
         self.checkpoints: list[Any] = []
         self.checkpoint_log: list[tuple[float, dict[int, int]]] = []  # time, and remaining TTL by lease
         self.holds_expiries = False
         self.expiries: list[Any] = []  # the callbacks of those that are held
         self.expired_at: dict[int, float] = {}
         world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=trio.current_time, sleep=trio.sleep))
-        member: Any = self
+        calls: Any = self
         self.expirer = LeaseExpirer(
-            world, member, member, election_timeout=1.0, checkpoint_interval=checkpoint_interval
+            world, self.node, calls, election_timeout=1.0, checkpoint_interval=checkpoint_interval
         )
 
     @property
     def now(self) -> float:
         return trio.current_time()
 
+    def pause(self, seconds: float) -> None:
+        self.clock.jump(seconds)
+        self.node.requests.now = self.now
+
     def grant(self, lease_id: int, ttl: int) -> None:
-        self.lessor.grant(lease_id, ttl, self.term)
+        self.lessor.grant(lease_id, ttl, self.node.term)
         self.expirer.on_grant()
 
     def enter_next_term(self, *, is_leader: bool = True, has_caught_up: bool = True) -> None:
-        self.term += 1
-        self.is_leader = is_leader
+        self.node.term += 1
+        set_leading(self.node, is_leader)
         if has_caught_up:
-            self.machine.applied_term = self.term
-        for listener in self.on_soft_state:
+            self.node.machine.applied_term = self.node.term
+        for listener in self.node.on_soft_state:
             listener(None)
 
     async def start_renewal(self, nursery: trio.Nursery, lease_id: int = 7) -> list[object]:
@@ -153,30 +156,17 @@ class Leader:
         self.commit_data(encode_command(kind, 1, 1, payload))
 
     def commit_data(self, data: bytes, kind: EntryKind = EntryKind.NORMAL) -> None:
-        self.commit_index += 1
-        entry = Entry(term=1, index=self.commit_index, kind=kind, data=data)
-        self.state.log = self.state.log.append((entry,))
+        entry = Entry(term=1, index=self.node.commit_index + 1, kind=kind, data=data)
+        set_state(self.node, log=self.node.state.log.append((entry,)), commit_index=entry.index)
 
-    def read_index(self, done: Any) -> None:
-        if self.applied_index == self.commit_index:
-            self.confirm_leadership(done)
-        else:
-            self.reads.append(done)
-
-    def confirm_leadership(self, done: Any) -> None:
-        if self.has_quorum:
-            done(None)
-        else:
-            self.reads.append(done)
-
-    def propose(self, kind: int, payload: bytes, done: Any) -> None:
+    def on_proposal(self, kind: int, payload: bytes, done: Any) -> None:
         if kind == Command.LEASE_CHECKPOINT:
             self.checkpoints.append(done)
             checkpoints = rpc.LeaseCheckpointRequest.FromString(payload).checkpoints
             self.checkpoint_log.append((self.now, {lease.ID: lease.remaining_TTL for lease in checkpoints}))
             return
         request = internal.LeaseExpire.FromString(payload)
-        assert self.is_leader and request.term == self.term
+        assert self.node.is_leader and request.term == self.node.term
         if self.holds_expiries:
             self.expiries.append(done)
             return
@@ -225,10 +215,10 @@ def test_lease_does_not_expire_while_its_renewal_waits(error: TercetError | None
 
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         await trio.sleep(2.9)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         nursery.start_soon(renew, leader)
         await trio.sleep_until(8.9)
-        leader.reads.pop()(error)
+        leader.responder.complete_reads(error)
         await trio.sleep(4)
         assert leader.expired_at == {7: pytest.approx(11.9)}
 
@@ -246,8 +236,8 @@ def test_renewal_that_waits_for_a_slow_entry_does_not_expire_the_other_leases_of
         await trio.sleep(1)
         nursery.start_soon(keep_alive, leader)
         await trio.sleep_until(7)
-        leader.applied_index = leader.commit_index
-        leader.reads.pop()(None)
+        leader.node.applier.applied_index = leader.node.commit_index
+        leader.responder.complete_reads()
         await trio.sleep_until(7 + 3 + 1.1)
         assert leader.expired_at[7] == pytest.approx(10) and 8 in leader.expired_at
 
@@ -325,7 +315,7 @@ def test_expiry_that_fails_once_is_repeated(failure: object, monkeypatch: pytest
         assert list(leader.expired_at) == [7]
         assert leader.expirer.expired == 1
 
-    monkeypatch.setattr(Leader, "propose", fail_once)
+    monkeypatch.setattr(Leader, "on_proposal", fail_once)
     on_leader(test)
 
 
@@ -356,7 +346,7 @@ def test_former_leader_does_not_forward_its_checkpoint() -> None:
 def test_only_a_leader_that_has_applied_the_earlier_terms_serves_and_expires_leases(is_leader: bool) -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         leader.enter_next_term(is_leader=is_leader, has_caught_up=not is_leader)
-        leader.has_quorum = False  # a rejection needs no ReadIndex round
+        leader.responder.holds_reads = True  # a rejection needs no ReadIndex round
         leader.grant(8, 1)
         assert await leader.start_renewal(nursery) == [rpc_errors.NOT_LEADER]
         with pytest.raises(TercetError, match="not leader"):
@@ -462,7 +452,7 @@ def test_time_to_live_waits_for_committed_entries() -> None:
 def test_lease_is_not_reported_as_expired_while_its_renewal_waits() -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         await trio.sleep(2.875)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         await leader.start_renewal(nursery)
         leader.pause(0.125)
         assert leader.expirer.remaining(7) == 3
@@ -483,10 +473,10 @@ def test_renewal_that_arrives_at_the_deadline_is_too_late() -> None:
 @pytest.mark.parametrize("is_elected_again", [False, True])
 def test_renewal_fails_if_the_term_ends_before_leadership_is_confirmed(is_elected_again: bool) -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         outcome = await leader.start_renewal(nursery)
         leader.enter_next_term(is_leader=is_elected_again)
-        leader.reads.pop()(None)
+        leader.responder.complete_reads()
         await trio.sleep(5)
         assert outcome == [rpc_errors.NOT_LEADER]
         assert leader.expired_at == ({7: 4} if is_elected_again else {})
@@ -499,7 +489,7 @@ def test_cancelled_renewal_restarts_the_ttl_only_if_it_was_on_time() -> None:
         leader.grant(8, 4)
         await trio.sleep(2.875)
         leader.pause(0.125)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         with trio.move_on_after(0.25):
             await leader.expirer.renew_batch([99, 7, 8])
         await trio.sleep(5)
@@ -511,10 +501,10 @@ def test_cancelled_renewal_restarts_the_ttl_only_if_it_was_on_time() -> None:
 def test_renewal_reports_a_failed_read_even_if_its_lease_was_revoked_meanwhile() -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         await trio.sleep(0.25)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         outcome = await leader.start_renewal(nursery)
         leader.lessor.remove(7)
-        leader.reads.pop()(rpc_errors.TIMEOUT)
+        leader.responder.complete_reads(rpc_errors.TIMEOUT)
         await wait_all_tasks_blocked()
         assert outcome == [rpc_errors.TIMEOUT]
 
@@ -560,7 +550,7 @@ def test_rejected_expiry_is_repeated_only_at_the_sweep_interval(monkeypatch: pyt
         done(rpc_errors.TOO_MANY_REQUESTS)
 
     proposed_at: list[float] = []
-    monkeypatch.setattr(Leader, "propose", reject)
+    monkeypatch.setattr(Leader, "on_proposal", reject)
     on_leader(test)
 
 
@@ -576,10 +566,10 @@ def test_only_an_unapplied_ending_of_its_own_lease_delays_a_renewal() -> None:
         for kind in set(EntryKind) - {EntryKind.NORMAL}:
             leader.commit_data(encode_command(Command.LEASE_REVOKE, 1, 1, revoke), kind)
         assert await leader.expirer.renew_batch([7, 1]) == [None, 5]
-        leader.applied_index = 1  # without an effect, as for the expiry of a former leader
+        leader.node.applier.applied_index = 1  # without an effect, as for the expiry of a former leader
         assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
         leader.commit(Command.LEASE_REVOKE, revoke)
-        leader.applied_index = leader.commit_index
+        leader.node.applier.applied_index = leader.node.commit_index
         leader.commit(Command.TXN, b"")
         assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
 
@@ -643,10 +633,10 @@ def test_pause_does_not_extend_a_lease_that_is_granted_after_it() -> None:
 def test_only_a_long_wait_of_a_renewal_extends_other_leases(wait_seconds: float, expired_at: float) -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         await trio.sleep(3 - wait_seconds)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         await leader.start_renewal(nursery, 99)
         await trio.sleep_until(3.125)
-        leader.reads.pop()(None)
+        leader.responder.complete_reads()
         await trio.sleep(3)
         assert leader.expired_at == {7: expired_at}
 
@@ -736,11 +726,11 @@ def test_waiting_renewal_and_late_sweep_are_reported_as_pending_work() -> None:
     async def test(leader: Leader, nursery: trio.Nursery) -> None:
         report_work = leader.expirer.report_work
         await trio.sleep(0.25)
-        leader.has_quorum = False
+        leader.responder.holds_reads = True
         await leader.start_renewal(nursery)
-        seconds = 3 * leader.limits.request_timeout + DEADLINE_SECONDS
+        seconds = 3 * leader.node.limits.request_timeout + DEADLINE_SECONDS
         assert [wait.seconds for wait in RecordedWork(report_work).waits] == [seconds, seconds]
-        leader.reads.pop()(None)
+        leader.responder.complete_reads()
         await wait_all_tasks_blocked()
         for late_sweeps in (0, 1):
             leader.pause(0.25)
@@ -756,13 +746,15 @@ def test_overdue_lease_and_lost_expiry_are_reported_as_pending_work() -> None:
         leader.grant(8, 20)
         await trio.sleep(3.25)
         leader.lessor.grant(9, 20, term=1)  # has no deadline yet
+        pending = leader.node.requests.pending
+        leader.node.requests.pending = PendingProposals()  # loses the expiry
         work = RecordedWork(report_work, is_audit=True, expects_idle=True)
         assert work.leftovers == [([7, 9], leader.lessor.get(7))]
         assert work.counter_errors == [1]
         work = RecordedWork(report_work)
         assert not work.leftovers and not work.counter_errors
-        leader.pending_proposals = 1
-        leader.is_leader = False
+        leader.node.requests.pending = pending
+        set_leading(leader.node, False)
         work = RecordedWork(report_work, is_audit=True, expects_idle=True)
         assert not work.leftovers and not work.counter_errors
 
@@ -773,7 +765,7 @@ def test_new_leader_starts_the_ttls_once_it_has_applied_the_earlier_terms() -> N
     async def test(leader: Leader, _: trio.Nursery) -> None:
         leader.enter_next_term(has_caught_up=False)
         await trio.sleep(4.75)
-        leader.machine.applied_term = leader.term
+        leader.node.machine.applied_term = leader.node.term
         await trio.sleep(5)
         assert leader.expired_at == {7: 5 + 3 + 1}
 

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
 
 import msgspec
 
-from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Write
 from tercet.net.background.v2_expiry import V2Expiry
 
+from tests.support.net.idle_node import (
+    idle_node,
+)
+
 
 def test_follower_drops_deadlines_of_keys_deleted_with_their_directory() -> None:
-    store = V2Store()
-    followers: list[Any] = []
+    node = idle_node()
+    store = node.machine.v2
     clock = SimpleNamespace(monotonic=lambda: 5.0, wall=lambda: 5.0)
-    node: Any = SimpleNamespace(
-        machine=SimpleNamespace(v2=store), subscribe_v2=followers.append, on_installed=[], on_soft_state=[]
-    )
     expiry = V2Expiry(SimpleNamespace(clock=clock), node)  # type: ignore[arg-type]
 
     def write(request: Write) -> None:
         store.write(msgspec.msgpack.encode(request))
-        followers[0]((store.last_event,), False)
+        node.applier.v2_subscribers[0]((store.last_event,), False)
 
     for number in range(3000):
         write(Write("PUT", f"/{number}/session", 0, ttl=3600))

@@ -5,34 +5,32 @@ from __future__ import annotations
 import pytest
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Machine, encode_command
+from tercet.core.machine import Command
 from tercet.core.members import MemberView
-from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.background.version_monitor import VersionMonitor
-from tercet.net.node.limits import Limits
+from tercet.net.node.pending import Done
 from tercet.net.world import World
 
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+    set_leading,
+)
 from tests.support.simulated_host import run_in_world
 
 
 class Member:
     """The leader of 3 members. The others report the given versions; None means no response."""
 
-    requests = property(lambda self: self)
-
     def __init__(self, others: tuple[str | None, str | None]) -> None:
-        self.member_id = 1
-        self.is_leader = True
-        self.limits = Limits(max_request_bytes=1, request_timeout=7.0, peer_timeout=1.0)
-        self.machine = Machine()
+        self.node = idle_node(is_leader=True)
+        self.responder = Responder(self.node, self.on_proposal)
+        self.machine = self.node.machine
         self.machine.members.load([MemberView(i, "", (), (), i == 3) for i in (1, 2, 3)], [])
         self.others = dict(zip((2, 3), others, strict=True))
         self.call_count = 0
-
-    def peer_ids(self) -> list[int]:
-        return list(self.others)
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         self.call_count += 1
@@ -42,10 +40,10 @@ class Member:
         report = MemberReport(member_id=member_id, etcd_version=found)
         return ReportsResponse(reports=[report]).SerializeToString()
 
-    async def propose_and_wait(self, kind: int, payload: bytes) -> object:
-        data = encode_command(Command(kind), 1, 1, payload)
-        assert self.machine.apply(Entry(1, self.machine.applied_index + 1, data)).error is None
-        return None
+    def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
+        result = self.responder.apply(kind, payload)
+        assert result.error is None
+        done(result)
 
 
 def run_monitor(
@@ -55,13 +53,13 @@ def run_monitor(
 
     async def body(world: World) -> tuple[str, str, int]:
         member = Member(others)
-        member.is_leader = leads
-        monitor = VersionMonitor(world, member, member, ours, 5.0)
+        set_leading(member.node, leads)
+        monitor = VersionMonitor(world, member.node, member, ours, 5.0)
         now = internal.ClusterVersion(version="3.4.0").SerializeToString()
-        await member.propose_and_wait(Command.CLUSTER_VERSION, now)
+        await member.node.requests.propose_and_wait(Command.CLUSTER_VERSION, now)
         if target:
             wanted = internal.Downgrade(target=target).SerializeToString()
-            await member.propose_and_wait(Command.DOWNGRADE, wanted)
+            await member.node.requests.propose_and_wait(Command.DOWNGRADE, wanted)
         with world.clock.timeout(7.0):
             await monitor.run()
         return member.machine.cluster_version, member.machine.downgrade, member.call_count

@@ -170,7 +170,7 @@ def test_calls_of_one_method_are_bounded_in_number_only_for_the_client_that_has_
     async def test(world: World) -> None:
         harness = ServiceHarness(world)
         limit, held = harness.services.rules["/etcdserverpb.Auth/Authenticate"].calls_max, []
-        harness.member.read_index = lambda done, deadline: held.append(done)
+        harness.member.requests.read_index = lambda done, deadline: held.append(done)
         async with trio.open_nursery() as nursery:
             request = rpc.AuthenticateRequest()
             calls = [harness.call("Auth/Authenticate", request)]

@@ -16,6 +16,7 @@ from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.node.node import Node
 from tercet.net.real.world import real_world
 from tercet.net.startup.recovery import is_obsolete, match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
@@ -24,7 +25,12 @@ from tercet.net.world import World
 from tercet.sim.checkers.state_dump import dump
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.storage.fake_node import ME, TERM, FakeNode, entry
+from tests.support.net.idle_node import (
+    apply_entry,
+    install_machine,
+    set_state,
+)
+from tests.support.net.storage.entries import ME, TERM, attach_node, entry
 from tests.support.simulated_host import run_in_world
 
 ENTRIES = 48
@@ -51,9 +57,7 @@ CRASHES = [("disk", 0), ("disk", 12), ("sync", 0), ("sync", 15)]
 class OpenMember:
     """An open data directory with the log replayed, as after a member's startup."""
 
-    def __init__(
-        self, storage: Storage, committer: Committer, node: FakeNode, log: tuple[Entry, ...]
-    ) -> None:
+    def __init__(self, storage: Storage, committer: Committer, node: Node, log: tuple[Entry, ...]) -> None:
         self.storage, self.committer, self.node, self.log = storage, committer, node, log
 
     @classmethod
@@ -63,13 +67,15 @@ class OpenMember:
         storage, recovered = await Storage.open(world, data_dir, ME, segment_bytes=4096)
         committer = Committer(world, data_dir, storage, limits)
         _, entries, _ = await match_log(storage, recovered, committer.meta)
-        node = FakeNode(committer.machine, storage)
+        node = attach_node(world, committer)
         for found in entries:
             if found.index > node.machine.applied_index:
-                node.machine.apply(found)
-        node.persisted = node.machine.applied_index
-        committer.attach(node)  # type: ignore[arg-type]  # as much of a state as the keeper reads
+                apply_entry(node, found)
         return cls(storage, committer, node, entries)
+
+    async def append_and_apply(self, index: int) -> None:
+        await self.storage.append(HardState(TERM, 0xA1, index - 1), (entry(index),))
+        apply_entry(self.node, entry(index))
 
     def close(self) -> None:
         self.committer.close()
@@ -90,7 +96,7 @@ class CrashRun:
     async def run_workload(self, world: World) -> None:
         member = await OpenMember.open(world)
         for index in range(member.node.machine.applied_index + 1, ENTRIES + 1):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             self.acknowledged = index
             if member.node.machine.purging:
                 member.node.machine.purge(LIMITS.purge_records)
@@ -170,10 +176,10 @@ def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world, limits)
         for index in range(1, ENTRIES + 1):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
         member.close()
-        return sum(type(event) is SnapshotReady for event in member.node.events)
+        return sum(type(event) is SnapshotReady for event in member.node.inbox.events)
 
     assert run_in_world(body) == 3  # with entries 20, 30 and 40
 
@@ -183,9 +189,9 @@ def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
         member = await OpenMember.open(world)
         node, bases = member.node, []
         behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
-        node.leadership = SimpleNamespace(progress=(behind,))
+        set_state(node, leadership=SimpleNamespace(progress=(behind,)))
         for index in range(1, ENTRIES + 1):
-            await node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
             bases.append(member.committer.meta.base_index)
             if index == 12:
@@ -214,11 +220,14 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
         node, bases = member.node, []
-        node.leadership = SimpleNamespace(
-            progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False),)
+        set_state(
+            node,
+            leadership=SimpleNamespace(
+                progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False),)
+            ),
         )
         for index in range(1, ENTRIES + 1):
-            await node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
             bases.append(member.committer.meta.base_index)
             if index == 12:
@@ -236,9 +245,9 @@ def test_retention_expires_if_follower_never_catches_up() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
         behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
-        member.node.leadership = SimpleNamespace(progress=(behind,))
+        set_state(member.node, leadership=SimpleNamespace(progress=(behind,)))
         for index in range(1, ENTRIES + 1):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
             if index == 12:
                 member.committer.view_for_peer(0xB2)[1].close()
@@ -253,9 +262,9 @@ def test_retention_lasts_while_a_follower_that_loads_slowly_responds() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
         loading = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=True)
-        member.node.leadership = SimpleNamespace(progress=(loading,))
+        set_state(member.node, leadership=SimpleNamespace(progress=(loading,)))
         for index in range(1, ENTRIES + 1):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
             if index == 12:
                 member.committer.view_for_peer(0xB2)[1].close()
@@ -269,11 +278,11 @@ def test_retention_lasts_while_a_follower_that_loads_slowly_responds() -> None:
 async def test_leader_commits_after_more_snapshot_transfers_than_lmdb_has_readers(tmp_path: Path) -> None:
     world = real_world("test", seed=1, log_level="error", environment={})
     member = await OpenMember.open(world, data_dir=str(tmp_path))
-    await member.node.append_and_apply(1)
+    await member.append_and_apply(1)
     await member.committer.commit()
     for _ in range(200):
         member.committer.view_for_peer(0xB2)[1].close()
-    await member.node.append_and_apply(2)
+    await member.append_and_apply(2)
     await member.committer.commit()
     assert member.committer.meta.index == 2
     member.close()
@@ -282,7 +291,7 @@ async def test_leader_commits_after_more_snapshot_transfers_than_lmdb_has_reader
 def test_retention_forgets_expired_transfers_without_a_log_truncation() -> None:
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
-        await member.node.append_and_apply(1)
+        await member.append_and_apply(1)
         await member.committer.commit()
         for _ in range(5):
             member.committer.view_for_peer(0xB2)[1].close()
@@ -297,13 +306,13 @@ def test_raft_learns_log_base_only_after_it_is_durable() -> None:
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
         for index in range(1, 21):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             await member.committer.commit()
-            for event in member.node.events:
+            for event in member.node.inbox.events:
                 assert isinstance(event, SnapshotReady)
                 assert event.release <= member.committer.meta.base_index
                 assert event.meta.index <= member.committer.meta.index
-        releases = [event.release for event in member.node.events if isinstance(event, SnapshotReady)]
+        releases = [event.release for event in member.node.inbox.events if isinstance(event, SnapshotReady)]
         assert releases == sorted(releases) and len(releases) >= 2
         member.close()
 
@@ -313,11 +322,11 @@ def test_raft_learns_log_base_only_after_it_is_durable() -> None:
 def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
-        await member.node.append_and_apply(1)
-        member.node.machine.apply(entry(2))  # committed by a quorum of other members
+        await member.append_and_apply(1)
+        apply_entry(member.node, entry(2), is_persisted=False)  # committed by a quorum of other members
         await member.committer.commit()
         assert member.committer.meta.index == 0
-        member.node.persisted = 2
+        set_state(member.node, persisted_index=2)
         await member.committer.commit()
         assert member.committer.meta.index == 2
         member.close()
@@ -331,10 +340,10 @@ def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
         machine = member.node.machine
         for number in range(1, 400):
             request = rpc.PutRequest(key=b"key%d" % (number % 20), value=b"%d" % number * 100)
-            machine.apply(
-                Entry(TERM, number, encode_command(Command.PUT, 1, number, request.SerializeToString()))
+            apply_entry(
+                member.node,
+                Entry(TERM, number, encode_command(Command.PUT, 1, number, request.SerializeToString())),
             )
-            member.node.persisted = number
             if number % 50 == 0:
                 await member.committer.commit()
         await member.committer.commit()
@@ -352,7 +361,7 @@ def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
         assert sum(1 for _ in store.records()) == 20
         assert all(b"0" * 0 in store.data_of(record) for record in store.records())
         state = dump(machine)
-        member.node.storage.close()
+        member.storage.close()
         again = Committer(world, "/data", member.storage, LIMITS)
         assert dump(again.machine) == state
 
@@ -367,18 +376,17 @@ class Receiver(CrashRun):
         member = await OpenMember.open(world)
         node = member.node
         for index in range(node.machine.applied_index + 1, 11):
-            await node.append_and_apply(index)
+            await member.append_and_apply(index)
             self.acknowledged = index
             if index == 6:
                 await member.committer.commit()
         self.installing = True
         staging = await member.committer.receive()
         await staging.commit(source.rows)
-        node.machine = await member.committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
-        node.persisted = node.machine.applied_index
+        install_machine(node, await member.committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8)))
         self.acknowledged = node.machine.applied_index
         for index in range(node.machine.applied_index + 1, ENTRIES + 1):
-            await node.append_and_apply(index)
+            await member.append_and_apply(index)
             self.acknowledged = index
             await member.committer.commit()
         member.close()
@@ -397,7 +405,7 @@ def test_copy_never_overwrites_a_snapshot_that_arrives_between_its_steps(
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
         committer = member.committer
-        await member.node.append_and_apply(1)
+        await member.append_and_apply(1)
         await committer.commit()
         staging = await committer.receive()
         await staging.commit(SnapshotSource.rows)
@@ -411,8 +419,9 @@ def test_copy_never_overwrites_a_snapshot_that_arrives_between_its_steps(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(defragment)
             with suppress(StorageFailed):
-                member.node.machine = await committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
-                member.node.persisted = ENTRIES - 8
+                install_machine(
+                    member.node, await committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
+                )
         member.close()
         assert (await OpenMember.open(world)).committer.meta.index == ENTRIES - 8
 
@@ -429,7 +438,7 @@ class SnapshotSource:
         async def body(world: World) -> None:
             member = await OpenMember.open(world)
             for index in range(1, ENTRIES - 7):
-                await member.node.append_and_apply(index)
+                await member.append_and_apply(index)
             await member.committer.commit()
             meta, view = member.committer.view()
             assert meta.index == ENTRIES - 8
@@ -557,7 +566,7 @@ def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
     async def main(world: World) -> None:
         opened = await OpenMember.open(world, CommitterConfig())
         for index in range(1, 9):
-            await opened.node.append_and_apply(index)
+            await opened.append_and_apply(index)
         store = opened.node.machine.store
         store.pin(begin := store.compacted)
         store.compact(store.revision)
@@ -588,8 +597,7 @@ def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
         for index, (command, request) in enumerate(requests, 1):
             data = encode_command(command, 0xA1, index, request.SerializeToString())
             await opened.storage.append(HardState(TERM, 0xA1, index - 1), (Entry(TERM, index, data),))
-            node.persisted = index
-            node.machine.apply(Entry(TERM, index, data))
+            apply_entry(node, Entry(TERM, index, data))
             if index >= 6:
                 await committer.commit()
         while node.machine.purging:
@@ -615,7 +623,7 @@ def test_no_commit_follows_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None
 
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
-        await member.node.append_and_apply(1)
+        await member.append_and_apply(1)
         monkeypatch.setattr(member.committer.backend, "commit", fail)
         for _ in range(2):
             with pytest.raises(StorageFailed):
@@ -640,7 +648,7 @@ def test_disk_error_in_a_defragmentation_loses_no_entry(failing: int) -> None:
             errors.append(type(error))
         # The committer's task may run again before the member has stopped.
         for index in range(1, ENTRIES + 1):
-            await member.node.append_and_apply(index)
+            await member.append_and_apply(index)
             with suppress(Corruption):
                 await member.committer.commit()
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
-from tercet.core.raft.types import SnapshotReady
+from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES, log_of
+from tercet.core.raft.types import Entry, SnapshotReady
 from tercet.net.storage import committer as committer_module
 from tercet.net.storage.committer import (
     CommitterConfig,
@@ -16,15 +16,22 @@ from tercet.net.storage.committer import (
 )
 from tercet.net.world import DiskSpace
 
+from tests.support.net.idle_node import (
+    set_state,
+)
 from tests.support.net.storage.committer_bench import CommitterBench, on_bench
 
 
 async def truncations(bench: CommitterBench, last_index: int) -> dict[int, int]:
     """Commit puts of one size singly. Return the log bases that Raft has received, by the applied index."""
-    while bench.applied_index < last_index:
+    while bench.node.applied_index < last_index:
         await bench.put()
         await bench.committer.commit()
-    return {event.meta.index: event.release for event in bench.events if isinstance(event, SnapshotReady)}
+    return {
+        event.meta.index: event.release
+        for event in bench.node.inbox.events
+        if isinstance(event, SnapshotReady)
+    }
 
 
 async def commit_two_entries(bench: CommitterBench) -> int:
@@ -79,7 +86,7 @@ def test_full_member_keeps_no_tail_from_before_its_start(
 ) -> None:
     async def test(bench: CommitterBench) -> None:
         await bench.put()
-        await bench.committer.commit_replayed(bench.state.configuration)
+        await bench.committer.commit_replayed(bench.node.state.configuration)
         if restarts:
             bench.committer.close()
             bench = CommitterBench(bench.host, bench.world, bench.storage, CommitterConfig(), bench.nursery)
@@ -91,7 +98,12 @@ def test_full_member_keeps_no_tail_from_before_its_start(
 
 def test_log_base_is_never_one_that_raft_has_dropped() -> None:
     async def test(bench: CommitterBench) -> None:
-        bench.raft = {"log": SimpleNamespace(base_index=5, term_at=lambda index: 100 + index)}
+        def drop_five_entries() -> None:
+            if bench.node.applied_index >= 5:
+                kept = range(6, bench.node.applied_index + 1)
+                set_state(bench.node, log=log_of(tuple(Entry(100 + index, index, b"") for index in kept), 5))
+
+        bench.node.on_applied.append(drop_five_entries)
         assert await truncations(bench, 11) == {10: 6}
         assert bench.committer.meta.base_term == 106
 
@@ -120,7 +132,10 @@ def test_log_is_retained_for_a_follower_up_to_a_size(
         )
         monkeypatch.setattr(committer_module, "LOADING_SECONDS", 0.0)
         scale_disk(bench, 0.5)
-        bench.leadership = leading(follower(2, is_paused=activity == "paused", active=True)).leadership
+        set_state(
+            bench.node,
+            leadership=leading(follower(2, is_paused=activity == "paused", active=True)).leadership,
+        )
         if activity != "paused":
             _, view = bench.committer.view_for_peer(2)
             if activity == "loading":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace
 from typing import Any
@@ -12,42 +11,42 @@ import trio
 from trio.testing import MockClock
 
 from tercet.core import rpc_errors
-from tercet.core.rpc_errors import RpcError
+from tercet.core.members import MemberView
+from tercet.net.connections.channel import Identity
 from tercet.net.node.fitness import Problem
 from tercet.net.storage.defrag_turns import DefragTurns
 
-from tests.support.net.fitness import FakeFitness
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+    set_leading,
+    set_state,
+)
 
 
 class Member:
     """The node, the peer calls and the schedule of a member that is due. Member 1 leads."""
 
-    requests = property(lambda self: self)
-
-    limits = SimpleNamespace(request_timeout=4)
-    commit_index = applied_index = 300
-
     def __init__(self, member_id: int, members: dict[int, Member]) -> None:
-        self.id = self.member_id = member_id
+        self.id = member_id
         self.members = members
-        self.machine = SimpleNamespace(members=SimpleNamespace(all=members.values))
-        self.fitness = FakeFitness()
-        self.is_leader = member_id == 1
+        self.node = idle_node(identity=Identity(1, member_id), is_leader=member_id == 1)
+        self.node.limits.request_timeout = 4
+        self.node.machine.members.load([MemberView(i, "", ()) for i in (3, 2, 1)], [])
+        self.node.applier.applied_index = 300
+        set_state(self.node, commit_index=300)
+        self.responder = Responder(self.node)
         self.is_due = True
         self.has_just_finished = False
         self.unreachable_until = 0.0
-        self.read_errors: list[RpcError | None] = []  # of the next ReadIndex rounds
         self.handlers: dict[str, Any] = {}
         self.register = self.handlers.__setitem__
         clock: Any = SimpleNamespace(sleep=trio.sleep, timeout=trio.move_on_after)
         schedule: Any = SimpleNamespace(
             is_ready=lambda: self.is_due, is_paused=lambda: self.has_just_finished
         )
-        node: Any = self
-        self.turns = DefragTurns(clock, node, node, schedule)
-
-    def confirm_leadership(self, done: Callable[[RpcError | None], None]) -> None:
-        done(self.read_errors.pop(0) if self.read_errors else None)
+        calls: Any = self
+        self.turns = DefragTurns(clock, self.node, calls, schedule)
 
     async def call_leader(self, method: str, payload: bytes) -> Any:
         response = await self.members[1].handlers[method](payload)
@@ -89,21 +88,21 @@ async def test_busy_member_loses_its_turn_only_if_it_stays_unreachable(
     members[2].unreachable_until = seconds
     with members[2].turns.busy():
         assert await members[3].turns.is_next() != keeps_turn
-    assert trio.current_time() < 2 * Member.limits.request_timeout
+    assert trio.current_time() < 2 * members[1].node.limits.request_timeout
 
 
 @pytest.mark.parametrize("successful_surveys", [0, 1])
 async def test_member_whose_survey_fails_is_skipped_until_it_retries(
     autojump_clock: MockClock, members: dict[int, Member], successful_surveys: int
 ) -> None:
-    members[1].read_errors = [*[None] * successful_surveys, rpc_errors.TIMEOUT]
+    members[1].responder.read_errors = [*[None] * successful_surveys, rpc_errors.TIMEOUT]
     assert not await members[2].turns.is_next()
     assert await members[3].turns.is_next()
     assert await members[2].turns.is_next()
 
 
 async def test_former_leader_grants_no_turn(autojump_clock: MockClock, members: dict[int, Member]) -> None:
-    members[1].is_leader = False
+    set_leading(members[1].node, False)
     assert await whose_turn(members) == []
 
 
@@ -129,6 +128,6 @@ async def test_member_is_busy_while_it_recovers_from_its_defragmentation(
     problem: Problem | None,
 ) -> None:
     members[3].has_just_finished = has_just_finished
-    members[3].applied_index -= lag
-    members[3].fitness.problem = problem
+    members[3].node.applier.applied_index -= lag
+    members[3].node.fitness.problem = problem
     assert await members[2].turns.is_next() != bool(has_just_finished and (lag or problem))

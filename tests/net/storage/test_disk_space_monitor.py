@@ -6,6 +6,7 @@ from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -16,7 +17,9 @@ from tercet.net.node.fitness import NEAR_FULL_BYTES, Problem
 from tercet.net.storage.disk_space import SpaceMonitor
 from tercet.net.world import DiskSpace
 
-from tests.support.net.fitness import FakeFitness
+from tests.support.net.idle_node import (
+    idle_node,
+)
 from tests.support.net.node_bench import RecordingProbe
 
 RESERVE = 800
@@ -29,10 +32,8 @@ class Member:
         self.free = {"data": data_free, "wal": wal_free}
         self.sizes = (1000, 400)
         self.on_measure: Callable[[], None] = lambda: None
-        self.rooms: list[tuple[float, ...]] = []
-        self.node: Any = SimpleNamespace(
-            fitness=FakeFitness(), set_disk_room=lambda *rooms: self.rooms.append(rooms)
-        )
+        self.node = idle_node()
+        self.reports = self.node.set_disk_room = Mock(wraps=self.node.set_disk_room)
         self.world: Any = SimpleNamespace(disk=self, clock=trio, environment={}, probe=RecordingProbe())
         self.monitor = SpaceMonitor(self.world, "data", "wal", lambda: self.sizes, quota)
 
@@ -43,26 +44,31 @@ class Member:
 
 
 @pytest.mark.parametrize(
-    ("data_free", "wal_free", "fitness", "rooms"),
+    ("data_free", "wal_free", "problem", "is_paused", "rooms"),
     [
-        (None, None, FakeFitness(Problem.NO_SPACE), (inf, inf, inf)),
-        (3000, 5000, FakeFitness(), (2100, 1100, 2100)),
-        (1000, None, FakeFitness(), (100, 100, 300)),
-        (3000, 900, FakeFitness(), (100, 50, 250)),
-        (1050, None, FakeFitness(Problem.NO_SPACE), (50, 125, 325)),
-        (1050, None, FakeFitness(Problem.NO_SPACE, is_paused=True), (50, 75, 325)),
+        (None, None, Problem.NO_SPACE, False, (inf, inf, inf)),
+        (3000, 5000, None, False, (2100, 1100, 2100)),
+        (1000, None, None, False, (100, 100, 300)),
+        (3000, 900, None, False, (100, 50, 250)),
+        (1050, None, Problem.NO_SPACE, False, (50, 125, 325)),
+        (1050, None, Problem.NO_SPACE, True, (50, 75, 325)),
     ],
 )
 async def test_room_for_writes_for_cleanup_and_within_the_reserve(
-    data_free: int | None, wal_free: int | None, fitness: FakeFitness, rooms: tuple[float, ...]
+    data_free: int | None,
+    wal_free: int | None,
+    problem: Problem | None,
+    is_paused: bool,
+    rooms: tuple[float, ...],
 ) -> None:
     member = Member(data_free, wal_free)
-    member.node.fitness = fitness
+    member.node.fitness.problem = problem
+    member.node.fitness.is_paused = is_paused
     await member.monitor.measure()
     member.monitor.report_to(member.node)
     member.world.environment[VARIABLE] = Safeguard.DISK_RESERVE
     member.monitor.report_to(member.node)
-    assert member.rooms == [rooms]
+    member.reports.assert_called_once_with(*rooms)
     assert [sample.value for sample in member.monitor.samples()] == list(filter(None, (data_free, wal_free)))
 
 
@@ -134,4 +140,4 @@ async def test_nearly_full_disk_is_measured_more_often(
     member = Member(None, RESERVE + room)
     with trio.move_on_after(1.05):
         await member.monitor.run(member.node)
-    assert len(member.rooms) == reports
+    assert member.reports.call_count == reports

@@ -35,7 +35,10 @@ from tercet.net.storage.committer import Committer, CommitterConfig
 from tercet.net.storage.record_chunks import ChunkCommit, ValueReader
 from tercet.net.storage.wal import Storage
 
-from tests.support.net.storage.fake_node import ME, TERM, FakeNode
+from tests.support.net.idle_node import (
+    apply_entry,
+)
+from tests.support.net.storage.entries import ME, TERM, attach_node
 
 
 class Stored:
@@ -199,12 +202,10 @@ def test_file_size_follows_the_live_bytes_after_compaction_and_defragmentation(
         world = real_world("test", seed=1, log_level="error", environment={})
         storage, _ = await Storage.open(world, folder, ME, segment_bytes=4096)
         with closing(storage), closing(Committer(world, folder, storage, CommitterConfig())) as committer:
-            node = FakeNode(committer.machine, storage)
-            committer.attach(node)  # type: ignore[arg-type]  # has what the committer reads
+            node = attach_node(world, committer)
 
             def apply(kind: Command, request: bytes) -> None:
-                node.persisted += 1
-                node.machine.apply(Entry(TERM, node.persisted, encode_command(kind, 1, 1, request)))
+                apply_entry(node, Entry(TERM, node.applied_index + 1, encode_command(kind, 1, 1, request)))
 
             for turn in range(40):
                 for number, (size, overwrites) in enumerate(values):
@@ -231,13 +232,12 @@ async def test_defragmentation_of_a_file_without_free_pages_hardly_extends_it(tm
     world = real_world("test", seed=1, log_level="error", environment={})
     storage, _ = await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)
     with closing(storage), closing(Committer(world, str(tmp_path), storage, CommitterConfig())) as committer:
-        node = FakeNode(committer.machine, storage)
-        committer.attach(node)  # type: ignore[arg-type]  # has what the committer reads
+        node = attach_node(world, committer)
 
         def apply(kind: Command, request: rpc.PutRequest | rpc.CompactionRequest) -> None:
-            node.persisted += 1
-            node.machine.apply(
-                Entry(TERM, node.persisted, encode_command(kind, 1, 1, request.SerializeToString()))
+            apply_entry(
+                node,
+                Entry(TERM, node.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())),
             )
 
         for keys in (range(2_000), range(0, 2_000, 8)):  # every chunk gets an obsolete record

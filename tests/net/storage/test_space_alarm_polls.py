@@ -12,49 +12,47 @@ from trio.testing import MockClock
 from tercet.core import rpc_errors
 from tercet.core.machine import Alarm
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.connections.channel import Identity
+from tercet.net.node.pending import Done
 from tercet.net.storage.quota import Quota
 from tercet.net.storage.space_alarm import POLL_SECONDS, SpaceAlarmMonitor
 
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+)
 from tests.support.net.node_bench import RecordingProbe
 
 ME, HEALTHY, DISCONNECTED, UNFIT = range(1, 5)
 
 
 class Member:
-    """A node and its machine, with a full backend. Its proposals take effect, but time out."""
-
-    requests = property(lambda self: self)
-
-    member_id = ME
+    """A member with a full backend. Its proposals take effect, but time out."""
 
     def __init__(self, *, is_leader: bool, may_compact: bool = True) -> None:
-        self.is_leader = is_leader
-        self.machine = self
-        self.alarms = {Alarm(ME, rpc.NOSPACE)}
-        self.revision = 10
-        self.store = SimpleNamespace(compacted=0)
+        node = self.node = idle_node(identity=Identity(1, ME), is_leader=is_leader)
+        node.machine.alarms = (Alarm(ME, rpc.NOSPACE),)
+        node.machine.store.revision = 10
+        node.links.connected_at = {HEALTHY: 0.0, UNFIT: 0.0}
+        node.fitness.has_reported_unfit = lambda member_id: member_id == UNFIT
+        self.responder = Responder(node, self.on_proposal)
         self.size = 100
         self.compactions: list[int] = []
-        self.fitness = SimpleNamespace(has_reported_unfit=lambda member_id: member_id == UNFIT)
         self.world: Any = SimpleNamespace(clock=trio, probe=RecordingProbe())
-        node: Any = self
         quota = Quota(node, lambda: (self.size, self.size), 100, auto_disarm=True)
         self.monitor = SpaceAlarmMonitor(self.world, node, quota, self.compact if may_compact else None)
 
-    def connected_since(self, member_id: int) -> float | None:
-        return None if member_id == DISCONNECTED else 0.0
-
     async def compact(self, revision: int) -> bool:
         self.compactions.append(revision)
-        self.store.compacted = revision
+        self.node.machine.store.compacted = revision
         return True
 
-    async def propose_and_wait(self, _kind: int, payload: bytes) -> None:
+    def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
         request = rpc.AlarmRequest.FromString(payload)
         alarm = Alarm(request.memberID, request.alarm)
-        assert request.action == rpc.AlarmRequest.DEACTIVATE and alarm in self.alarms
-        self.alarms = self.alarms - {alarm}
-        raise rpc_errors.TIMEOUT.fresh()
+        assert request.action == rpc.AlarmRequest.DEACTIVATE and alarm in self.node.alarms
+        self.responder.apply(kind, payload)
+        done(rpc_errors.TIMEOUT)
 
 
 @pytest.mark.parametrize(("is_leader", "disarmed"), [(False, {ME}), (True, {ME, DISCONNECTED, UNFIT})])
@@ -63,11 +61,11 @@ async def test_only_the_leader_disarms_for_absent_members(
 ) -> None:
     member = Member(is_leader=is_leader)
     alarms = {Alarm(member_id, kind) for member_id in range(1, 5) for kind in (rpc.NOSPACE, rpc.CORRUPT)}
-    member.alarms = alarms
+    member.node.machine.alarms = tuple(sorted(alarms))
     member.size = 0
     with trio.move_on_after(1.5 * POLL_SECONDS):
         await member.monitor.run()
-    assert alarms - member.alarms == {Alarm(member_id, rpc.NOSPACE) for member_id in disarmed}
+    assert alarms - set(member.node.alarms) == {Alarm(member_id, rpc.NOSPACE) for member_id in disarmed}
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
@@ -78,11 +76,11 @@ async def test_full_leader_compacts_once_to_the_revision_of_the_previous_poll(
     member = Member(is_leader=is_leader, may_compact=may_compact)
     nursery.start_soon(member.monitor.run)
     await trio.sleep(2.5 * POLL_SECONDS)
-    member.revision = 20
+    member.node.machine.store.revision = 20
     await trio.sleep(POLL_SECONDS)
-    assert member.alarms
+    assert member.node.alarms
     member.size = 0
     await trio.sleep(3 * POLL_SECONDS)
-    assert not member.alarms
+    assert not member.node.alarms
     assert member.compactions == ([10] if is_leader and may_compact else [])
     assert len(member.world.probe.logged) == 1

@@ -20,7 +20,7 @@ from tercet.net.storage.wal import DirectoryLocked, Recovered, Storage, StorageF
 from tercet.net.world import DiskFile, PlainIoWaker
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.storage.fake_node import ME
+from tests.support.net.storage.entries import ME
 
 DIRECTORY = "/wal"
 VOTE = HardState(1, 2, 0)

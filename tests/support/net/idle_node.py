@@ -2,21 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from msgspec.structs import replace
+
 from tercet.core import raft
+from tercet.core.command import HEADER, ApplyResult, Command, encode_command
 from tercet.core.incarnation import NO_CLAIM
 from tercet.core.machine import Machine
-from tercet.core.raft.types import HardState
+from tercet.core.raft.log import log_of
+from tercet.core.raft.types import Entry, HardState, ReadState, Role
+from tercet.core.rpc_errors import RpcError
+from tercet.net.common.wakeup import Waker
 from tercet.net.connections.channel import Identity
 from tercet.net.node.limits import Limits
 from tercet.net.node.node import Node
+from tercet.net.node.pending import Done
 from tercet.net.world import Connection, World
 
+from tests.support.net.node_bench import RecordingProbe
 
-def idle_node(world: World, identity: Identity) -> Node:
-    """Return a follower with an empty log. What it is sent stays in its inbox."""
+_FIRST_MEMBER = Identity(1, 1)
+
+
+def idle_node(
+    world: World | None = None, identity: Identity = _FIRST_MEMBER, *, is_leader: bool = False
+) -> Node:
+    """Return a node with an empty log. What it is sent stays in its inbox.
+
+    Without a ``world``, its clock stays at 0.
+    """
     config = raft.Config(node_id=identity.member_id, voters=(identity.member_id,))
-    return Node(
-        world,
+    node = Node(
+        world or _stopped_world(),
         cluster_id=identity.cluster_id,
         state=raft.restart(config, HardState(), ()),
         machine=Machine(),
@@ -24,6 +45,88 @@ def idle_node(world: World, identity: Identity) -> Node:
         limits=Limits(max_request_bytes=1000, request_timeout=7.0, peer_timeout=1.0),
         start_count=1,
     )
+    set_leading(node, is_leader)
+    return node
+
+
+def _stopped_world() -> Any:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    return SimpleNamespace(clock=clock, probe=RecordingProbe(), new_waker=Waker, environment={})
+
+
+def set_leading(node: Node, is_leader: bool) -> None:
+    """Make the node the leader, or a follower that knows none. No listener is called."""
+    node.role = Role.LEADER if is_leader else Role.FOLLOWER
+    node.leader_id = node.member_id if is_leader else 0
+
+
+def set_state(node: Node, **fields: object) -> None:
+    """Replace fields of the node's ``RaftState``."""
+    node.state = replace(node.state, **fields)
+
+
+def apply_entry(node: Node, entry: Entry, *, is_persisted: bool = True) -> ApplyResult:
+    """Append, commit and apply the next entry. No listener is called."""
+    index = entry.index
+    set_state(node, log=node.state.log.append((entry,)), commit_index=index, applied_index=index)
+    if is_persisted:
+        set_state(node, persisted_index=index)
+    node.backlog.add((entry,))
+    node.applier.applied_index = index
+    return node.machine.apply(entry)
+
+
+def install_machine(node: Node, machine: Machine) -> None:
+    """Replace the node's machine and log, as a snapshot does. No listener is called."""
+    index = machine.applied_index
+    node.machine = machine
+    node.applier.replace(machine)
+    node.backlog.restart_at(index)
+    log = log_of((), index, machine.applied_term)
+    set_state(node, log=log, commit_index=index, applied_index=index, persisted_index=index)
+
+
+class Responder:
+    """Takes the proposals and reads of an idle node as soon as they are queued.
+
+    Args:
+        on_proposal: Receives the command, the payload, and a function that completes the proposal. By
+            default, the node applies the proposal.
+    """
+
+    def __init__(self, node: Node, on_proposal: Callable[[int, bytes, Done], None] | None = None) -> None:
+        self.holds_reads = False  # until ``complete_reads``
+        self.read_errors: list[RpcError | None] = []  # of the next reads that are not held
+        self._node = node
+        self._on_proposal = on_proposal or (lambda kind, payload, done: done(self.apply(kind, payload)))
+        # ``Requests`` wakes the loop's task after it has queued a request.
+        node.requests._waker = SimpleNamespace(task=self, wake=self._take_requests)
+
+    def apply(self, kind: int, payload: bytes) -> ApplyResult:
+        """Apply a command as the node's next entry."""
+        node = self._node
+        data = encode_command(Command(kind), node.member_id, 1, payload)
+        return apply_entry(node, Entry(1, node.applied_index + 1, data))
+
+    def complete_reads(self, error: RpcError | None = None) -> None:
+        """Fail the pending reads, or confirm them and release those whose index is applied."""
+        node = self._node
+        reads = node.requests.reads
+        assert reads.pending_count
+        if error is not None:
+            reads.fail_all(error)
+            return
+        reads.confirm((ReadState(reads.start_round(node.requests.now), node.commit_index),))
+        reads.release(node.applied_index)
+
+    def _take_requests(self) -> None:
+        requests = self._node.requests
+        while requests.queue.entries:
+            data = requests.queue.entries.pop(0)
+            kind, _, sequence = HEADER.unpack_from(data)
+            self._on_proposal(kind, data[HEADER.size :], partial(requests.pending.complete, sequence))
+        if requests.reads.should_start_round and not self.holds_reads:
+            self.complete_reads(self.read_errors.pop(0) if self.read_errors else None)
 
 
 class NoServer:

@@ -198,13 +198,13 @@ def test_etcd_3_4_rejects_login_with_invalid_token() -> None:
 def test_token_ahead_of_applied_index_triggers_read_index() -> None:
     async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         read_indexes: list[int] = []
-        read_index = harness.member.read_index
+        read_index = harness.member.requests.read_index
 
         def counting(done: object, deadline: float | None = None) -> None:
             read_indexes.append(harness.member.applied_index)
             read_index(done, deadline)  # type: ignore[arg-type]
 
-        harness.member.read_index = counting  # type: ignore[method-assign]
+        harness.member.requests.read_index = counting  # type: ignore[method-assign]
         serializable = rpc.RangeRequest(key=b"a/x", serializable=True)
         await harness.wait("KV/Range", serializable, token=harness.tokens["alice"])
         assert not read_indexes
@@ -229,7 +229,7 @@ def test_proposals_carry_identity_only_while_auth_is_enabled() -> None:
 
 def test_password_change_during_login_yields_no_token() -> None:
     async def test(harness: AuthHarness, _: trio.Nursery) -> None:
-        propose = harness.member.propose
+        propose = harness.member.requests.propose
         entered: list[int] = []
 
         def late(kind: int, payload: bytes, done: object, **options: Any) -> None:
@@ -238,7 +238,7 @@ def test_password_change_during_login_yields_no_token() -> None:
                 harness.member.machine.auth.change_password("alice", b"another hash")
             propose(kind, payload, done, **options)  # type: ignore[arg-type]
 
-        harness.member.propose = late  # type: ignore[method-assign]
+        harness.member.requests.propose = late  # type: ignore[method-assign]
         request = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
         call = await harness.complete("Auth/Authenticate", request)
         assert call.status == (3, "etcdserver: authentication failed, invalid user ID or password")

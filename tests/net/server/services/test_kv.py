@@ -120,7 +120,7 @@ def test_member_list_has_no_revision_and_shows_published_names() -> None:
         member = response.members[0]
         assert (member.name, list(member.peerURLs)) == ("", ["http://localhost:2380"])
         attributes = internal.MemberAttributes(member_id=member.ID, name="n1", client_urls=["http://c"])
-        harness.member.propose(
+        harness.member.requests.propose(
             Command.MEMBER_ATTRIBUTES, attributes.SerializeToString(), lambda outcome: None
         )
         member = harness.request("Cluster/MemberList", rpc.MemberListRequest(linearizable=True)).members[0]

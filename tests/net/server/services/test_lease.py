@@ -255,7 +255,7 @@ def test_new_leader_tracks_leases_only_after_applying_earlier_terms() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         grant(harness, 1000, 7)
         checkpoint = rpc.LeaseCheckpoint(ID=7, remaining_TTL=1)
-        harness.member.propose(
+        harness.member.requests.propose(
             Command.LEASE_CHECKPOINT,
             rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]).SerializeToString(),
             lambda _: None,
@@ -265,7 +265,7 @@ def test_new_leader_tracks_leases_only_after_applying_earlier_terms() -> None:
         await harness.world.clock.sleep(10)
         assert 7 in harness.member.machine.lessor
         cleared = rpc.LeaseCheckpointRequest(checkpoints=[rpc.LeaseCheckpoint(ID=7)])
-        harness.member.propose(Command.LEASE_CHECKPOINT, cleared.SerializeToString(), lambda _: None)
+        harness.member.requests.propose(Command.LEASE_CHECKPOINT, cleared.SerializeToString(), lambda _: None)
         assert (await time_to_live(harness, 7)).TTL == 1000
 
     with_harness(test)

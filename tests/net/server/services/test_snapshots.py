@@ -146,7 +146,7 @@ def test_downgrade_validation_matches_etcd(action: str, version: str, response: 
 
 def set_cluster_version(harness: ServiceHarness) -> None:
     version = internal.ClusterVersion(version="3.4.0").SerializeToString()
-    harness.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
+    harness.member.requests.propose(Command.CLUSTER_VERSION, version, lambda _: None)
 
 
 async def downgrade(

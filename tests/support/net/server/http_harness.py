@@ -1,98 +1,56 @@
-"""HTTP/1.1 test helpers: a fake node and services, a raw client, and a server that connects them."""
+"""HTTP/1.1 test helpers: a node, fake services, a raw client, and a server that connects them."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any
 
 import trio
 
-from tercet.core.incarnation import Incarnation
 from tercet.core.machine import Alarm
-from tercet.core.mvcc.counters import Counters
-from tercet.core.rpc_errors import LEASE_NOT_FOUND
+from tercet.core.members import MemberView
+from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.call import StreamCall, UnaryCall, UnaryTask
+from tercet.net.connections.channel import Identity
 from tercet.net.connections.handler_errors import Http1Handler
+from tercet.net.node.fitness import Problem
+from tercet.net.node.node import Node
 from tercet.net.world import Connection, World
 
-from tests.support.net.fitness import FakeFitness
+from tests.support.net.idle_node import (
+    Responder,
+    idle_node,
+)
 
-__all__ = ["Client", "Machine", "Methods", "Node", "Row", "serve_http"]
-
-
-@dataclass
-class Auth:
-    revision: int = 1
+__all__ = ["Client", "Methods", "http_node", "serve_http"]
 
 
-@dataclass
-class Machine:
-    auth: Auth = field(default_factory=Auth)
-    cluster_version: str = "3.4.0"
-    alarms: tuple[Alarm, ...] = ()
-    revision: int = 7
-    apply_version: Any = field(default_factory=lambda: SimpleNamespace(active=1))
-    counters: Counters = field(default_factory=Counters)
-    store: Any = field(
-        default_factory=lambda: type("S", (), {"compacted": -1, "live_count": lambda _: 3, "data_bytes": 9})()
-    )
-
-
-@dataclass(frozen=True)
-class Row:
-    id: int
-    name: str
-    peer_urls: tuple[str, ...]
-    client_urls: tuple[str, ...]
-    is_learner: bool = False
-
-
-@dataclass
-class Node:
-    """The part of ``net.node.node.Node`` that the HTTP handlers use."""
-
-    requests = property(lambda self: self)
-
-    member_id: int = 0xABC
-    cluster_id: int = 0xDEF
-    incarnation = Incarnation()
-    leader_id: int = 0xABC
-    is_leader: bool = True
-    is_learner: bool = False
-    term: int = 2
-    commit_index: int = 5
-    applied_index: int = 5
-    pending_proposals: int = 0
-    failed_proposals: int = 0
-    leader_changes: int = 1
-    reads = SimpleNamespace(overdue_rounds=0, timed_out_reads=0)
-    committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
-    machine: Machine = field(default_factory=Machine)
-    limits: Any = field(default_factory=lambda: SimpleNamespace(peer_timeout=1.0))
-    read_error: Exception | None = None
-    fitness: FakeFitness = field(default_factory=FakeFitness)
-
-    @property
-    def durable_term(self) -> int:
-        return self.term
-
-    @property
-    def durable_leader_id(self) -> int:
-        return self.leader_id
-
-    def database_size(self) -> tuple[int, int]:
-        return (8192, 4096)
-
-    def members(self) -> list[Row]:
-        return [Row(0xABC, "n1", ("http://a:1",), ("http://a:2",)), Row(0xABD, "", ("http://b:1",), ())]
-
-    def read_index(self, done: Callable[[Any], None], deadline: float | None = None) -> None:
-        done(self.read_error)
+def http_node(
+    *,
+    has_leader: bool = True,
+    is_learner: bool = False,
+    alarms: tuple[Alarm, ...] = (),
+    read_error: RpcError | None = None,
+    problem: Problem | None = None,
+    is_paused: bool = False,
+    is_cluster_full: bool = False,
+) -> Node:
+    """Return one of two members, by default the healthy leader. Its first read gets ``read_error``."""
+    node = idle_node(identity=Identity(0xDEF, 0xABC), is_leader=has_leader)
+    node.term = node.durable_term = 2
+    node.is_learner = is_learner
+    node.fitness.problem = problem
+    node.fitness.is_paused = is_paused
+    node.fitness.is_cluster_full = is_cluster_full
+    started = MemberView(0xABC, "n1", ("http://a:1",), ("http://a:2",))
+    node.machine.members.load([started, MemberView(0xABD, "", ("http://b:1",))], [])
+    node.machine.versions.cluster = "3.4.0"
+    node.machine.alarms = alarms
+    Responder(node).read_errors.append(read_error)
+    return node
 
 
 class Methods:

@@ -7,10 +7,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from tercet.net.config.member_config import MemberConfig
+from tercet.net.node.node import Node
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler
 
-from .http_harness import Client, Methods, Node, serve_http
+from .http_harness import Client, Methods, serve_http
 
 
 @asynccontextmanager

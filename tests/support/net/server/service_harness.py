@@ -31,7 +31,9 @@ from tercet.net.server.services import Services
 from tercet.net.storage.record_chunks import ChunkCommit
 from tercet.net.world import Backend, BackendView, World
 
-from tests.support.net.fitness import FakeFitness
+from tests.support.net.idle_node import (
+    idle_node,
+)
 
 __all__ = ["FakeCall", "FakeCommitter", "FakeMember", "FakeStream", "FakeValueBackend", "ServiceHarness"]
 
@@ -39,15 +41,13 @@ __all__ = ["FakeCall", "FakeCommitter", "FakeMember", "FakeStream", "FakeValueBa
 class FakeMember:
     """A leader that applies proposals immediately. Use ``change_leader`` to start another term."""
 
-    requests = property(lambda self: self)
-
     def __init__(self) -> None:
         self.member_id, self.cluster_id = 101, 202
         self.machine = Machine()
         self.machine.members.load([MemberView(101, "", ("http://localhost:2380",))], [])
         self.is_learner = False
         self.is_displaced = False
-        self.pending_bytes = 0
+        self.requests = FakeRequests(self)
         self.database_size = lambda: (8192, 4096)
         self.on_installed: list[Callable[[int], None]] = []
         self.on_stopped: list[Callable[[], None]] = []
@@ -60,7 +60,7 @@ class FakeMember:
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.subscribers: list[Callable[[Sequence[Any], int], None]] = []
-        self.fitness = FakeFitness()
+        self.fitness = idle_node().fitness
         self.read_error: RpcError | None = None
         self.remote_leader: Callable[[str, bytes], Awaitable[bytes]] | None = None  # a remote leader
         self.proposed: list[int] = []
@@ -94,56 +94,11 @@ class FakeMember:
     def is_leader(self) -> bool:
         return self.leader_id == self.member_id
 
-    def propose(
-        self,
-        kind: int,
-        payload: bytes,
-        done: Callable[[ApplyResult | RpcError], None],
-        deadline: float | None = None,
-        client: object = None,
-        origin: object = None,
-    ) -> None:
-        self.proposed.append(kind)
-        if not self.leader_id:
-            done(rpc_errors.TIMEOUT)
-        elif self.held is None:
-            self._replicate(kind, payload, done)
-        else:
-            self.held.append(partial(self._replicate, kind, payload, done))
-
     async def apply_held(self) -> None:
         """Apply the held proposals."""
         held, self.held = self.held, None
         for replicate in held or ():
             replicate()
-
-    def _replicate(self, kind: int, payload: bytes, done: Callable[[ApplyResult | RpcError], None]) -> None:
-        data = encode_command(kind, self.member_id, 1, payload)  # type: ignore[arg-type]
-        outcome = self.machine.apply(Entry(self.term, self.machine.applied_index + 1, data))
-        done(outcome)
-        if outcome.events:
-            for subscriber in self.subscribers:
-                subscriber(outcome.events, outcome.revision)
-        for listener in self.on_applied:
-            listener()
-
-    def propose_change(
-        self,
-        command: MemberCommand,
-        payload: bytes,
-        done: Callable[[ApplyResult | RpcError], None],
-        deadline: float | None = None,
-        origin: object = None,
-    ) -> None:
-        self.proposed.append(command)
-        if not self.leader_id:
-            done(rpc_errors.TIMEOUT)
-            return
-        change = conf_change(command, payload, encode_command(Command(command), self.member_id, 1, b""))
-        entry = Entry(
-            self.term, self.machine.applied_index + 1, encode_conf_change(change), EntryKind.CONF_CHANGE
-        )
-        done(self.machine.apply(entry))
 
     def transfer_leadership(self, target: int) -> None:
         self.moved_to.append(target)
@@ -157,12 +112,6 @@ class FakeMember:
 
     def connected_since(self, member_id: int) -> float | None:
         return self.connected.get(member_id)
-
-    def read_index(self, done: Callable[[RpcError | None], None], deadline: float | None = None) -> None:
-        done(self.read_error)
-
-    def confirm_leadership(self, done: Callable[[RpcError | None], None]) -> None:
-        self.read_index(done)
 
     def subscribe(self, subscriber: Callable[[Sequence[Any], int], None]) -> Callable[[], None]:
         self.subscribers.append(subscriber)
@@ -187,6 +136,68 @@ class FakeMember:
             self.machine.apply(Entry(self.term, self.machine.applied_index + 1, b""))
         for listener in self.on_soft_state:
             listener(SoftState(role, leader_id, self.term))
+
+
+class FakeRequests:
+    """The proposals and reads of a ``FakeMember``."""
+
+    def __init__(self, member: FakeMember) -> None:
+        self._member = member
+        self.pending_bytes = 0
+
+    def propose(
+        self,
+        kind: int,
+        payload: bytes,
+        done: Callable[[ApplyResult | RpcError], None],
+        deadline: float | None = None,
+        client: object = None,
+        origin: object = None,
+    ) -> None:
+        member = self._member
+        member.proposed.append(kind)
+        if not member.leader_id:
+            done(rpc_errors.TIMEOUT)
+        elif member.held is None:
+            self._replicate(kind, payload, done)
+        else:
+            member.held.append(partial(self._replicate, kind, payload, done))
+
+    def _replicate(self, kind: int, payload: bytes, done: Callable[[ApplyResult | RpcError], None]) -> None:
+        member = self._member
+        data = encode_command(kind, member.member_id, 1, payload)  # type: ignore[arg-type]
+        outcome = member.machine.apply(Entry(member.term, member.machine.applied_index + 1, data))
+        done(outcome)
+        if outcome.events:
+            for subscriber in member.subscribers:
+                subscriber(outcome.events, outcome.revision)
+        for listener in member.on_applied:
+            listener()
+
+    def propose_change(
+        self,
+        command: MemberCommand,
+        payload: bytes,
+        done: Callable[[ApplyResult | RpcError], None],
+        deadline: float | None = None,
+        origin: object = None,
+    ) -> None:
+        member = self._member
+        member.proposed.append(command)
+        if not member.leader_id:
+            done(rpc_errors.TIMEOUT)
+            return
+        change = conf_change(command, payload, encode_command(Command(command), member.member_id, 1, b""))
+        entry = Entry(
+            member.term, member.machine.applied_index + 1, encode_conf_change(change), EntryKind.CONF_CHANGE
+        )
+        done(member.machine.apply(entry))
+
+    def read_index(self, done: Callable[[RpcError | None], None], deadline: float | None = None) -> None:
+        done(self._member.read_error)
+
+    def confirm_leadership(self, done: Callable[[RpcError | None], None]) -> None:
+        self.read_index(done)
 
 
 class FakeCommitter:

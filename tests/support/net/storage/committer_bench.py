@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import trio
 from google.protobuf.message import Message
 
-from tercet.core.machine import Command, encode_command
+from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.committer import Committer, CommitterConfig
@@ -18,46 +18,44 @@ from tercet.net.world import Backend, World
 from tercet.sim.world.host import Host
 from tercet.sim.world.world import SimWorld
 
-from .fake_node import ME, TERM, FakeNode
+from .entries import ME, TERM, attach_node
+from tests.support.net.idle_node import (
+    apply_entry,
+    install_machine,
+)
 
 
-class CommitterBench(FakeNode):
-    """The node of ``committer``. Disk operations take about a microsecond."""
+class CommitterBench:
+    """A committer and its idle node. Disk operations take about a microsecond."""
 
     def __init__(
         self, host: Host, world: World, storage: Storage, config: CommitterConfig, nursery: trio.Nursery
     ) -> None:
         self.committer = Committer(world, "/data", storage, config)
-        super().__init__(self.committer.machine, storage)
+        self.storage = storage
         self.world = world
         self.host = host
         self.nursery = nursery
         self.sleep = world.clock.sleep
-        self.raft: dict[str, object] = {}  # overrides fields of ``state``
-        self.saved_indexes: list[int] = []  # one for each commit
-        self.disk_rooms: list[float] = []
-        self.committer.attach(self)  # type: ignore[arg-type]  # has what the committer reads
+        self.node = attach_node(world, self.committer)
+        self._mark_saved = self.node.mark_saved = Mock(wraps=self.node.mark_saved)
 
     @property
-    def state(self) -> SimpleNamespace:
-        return SimpleNamespace(**(vars(super().state) | self.raft))
+    def machine(self) -> Machine:
+        return self.node.machine
 
     @property
-    def applied_index(self) -> int:
-        return self.machine.applied_index
-
-    def mark_saved(self, index: int) -> None:
-        self.saved_indexes.append(index)
-
-    def set_disk_room(self, room_bytes: float, cleanup_room_bytes: float, reserve_room_bytes: float) -> None:
-        self.disk_rooms.append(room_bytes)
+    def saved_indexes(self) -> list[int]:
+        """The index that each commit has reported to the node."""
+        return [call.args[0] for call in self._mark_saved.call_args_list]
 
     async def apply(self, kind: Command, request: Message) -> None:
-        entry = Entry(TERM, self.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString()))
+        entry = Entry(
+            TERM, self.node.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())
+        )
         await self.storage.append(HardState(TERM, 0xA1, 0), (entry,))
-        self.persisted = entry.index
-        self.machine.apply(entry)
-        for listener in self.on_applied:
+        apply_entry(self.node, entry)
+        for listener in self.node.on_applied:
             listener()
 
     async def put(self, key: bytes = b"key", size: int = 100) -> None:
@@ -76,7 +74,7 @@ class CommitterBench(FakeNode):
         return staged
 
     async def install(self, staged: Backend) -> None:
-        self.machine = await self.committer.install(staged, HardState(TERM, 0xA1, 0))
+        install_machine(self.node, await self.committer.install(staged, HardState(TERM, 0xA1, 0)))
 
     async def seconds_until(self, condition: Callable[[], object]) -> float:
         """Return the time until ``condition`` holds, rounded to 10 ms."""
