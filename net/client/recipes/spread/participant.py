@@ -91,9 +91,7 @@ class Participant:
         self._serve = serve
         self._ttl = ttl
         self._has_access = has_access
-        self._view = View(client, runner.name)
-        self._view.on_settled = self._on_settled
-        self._view.on_leaving = self._on_leaving
+        self._view = View(client, runner.name, on_settled=self._on_settled, on_leaving=self._on_leaving)
         self._batch_size = BATCH_SIZE
         self._has_joined = False
         self._is_leaving = False

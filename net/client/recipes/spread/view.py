@@ -86,9 +86,21 @@ class _Listing(NamedTuple):
 
 
 class View:
-    """The rows of the block ``name`` at ``revision``, and the assignment that follows from them."""
+    """The rows of the block ``name`` at ``revision``, and the assignment that follows from them.
 
-    def __init__(self, client: RpcClient, name: str) -> None:
+    Args:
+        on_settled: Called with a node that has settled, unless it is None.
+        on_leaving: Called with a node that leaves in order, unless it is None.
+    """
+
+    def __init__(
+        self,
+        client: RpcClient,
+        name: str,
+        *,
+        on_settled: Callable[[int], None] | None = None,
+        on_leaving: Callable[[int], None] | None = None,
+    ) -> None:
         self._client = client
         self._name = name
         prefix = encode(f"tercet/spread/{quote(name, safe='')}/")
@@ -97,9 +109,8 @@ class View:
         self._owners_prefix = prefix + b"owners/"
         self._status_prefix = prefix + b"status/"
 
-        #: Called with a node that has settled, and with one that leaves in order.
-        self.on_settled: Callable[[int], None] = lambda node: None
-        self.on_leaving: Callable[[int], None] = lambda node: None
+        self._on_settled = on_settled
+        self._on_leaving = on_leaving
         self.revision = 0
         self.rows: dict[bytes, KeyValue[bytes]] = {}
         self.listings: dict[int, _Listing] = {}  # by node
@@ -151,8 +162,9 @@ class View:
                 if event.kind == "put":
                     self._add(event.kv)
             for node in listed:
-                if node not in self.listings and self.claims.get(node):  # an expiry deletes both together
-                    self.on_leaving(node)
+                # An expiry deletes the listing and the claims together.
+                if node not in self.listings and self.claims.get(node) and self._on_leaving is not None:
+                    self._on_leaving(node)
 
     def _add(self, row: KeyValue[bytes]) -> None:
         self.rows[row.key] = row
@@ -165,8 +177,8 @@ class View:
                 return  # a claim that follows the assignment does not change it
         elif row.key.startswith(self._status_prefix):
             self.status_rows[row.key] = row
-            if row.key == self.status_key(row.lease, "settled"):
-                self.on_settled(row.lease)
+            if row.key == self.status_key(row.lease, "settled") and self._on_settled is not None:
+                self._on_settled(row.lease)
         elif is_contender(self._nodes_prefix, row):
             with suppress(*_DAMAGED):
                 self.listings[row.lease] = self._decode_listing(row.value)

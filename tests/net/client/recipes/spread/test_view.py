@@ -141,8 +141,7 @@ async def test_view_reports_settled_nodes_and_departures_but_no_expiry(env: Reci
     rows = Rows(env)
     settled: list[int] = []
     leaving: list[int] = []
-    rows.view.on_settled = settled.append
-    rows.view.on_leaving = leaving.append
+    rows.view = View(env.rpc, "work", on_settled=settled.append, on_leaving=leaving.append)
     await rows.write(listing(X), listing(Y), claim(X, "a"), claim(Y, "b"))
     await rows.write(status(X, "settled"), status(Y, "failing/a"))
     await rows.write(delete(listing(X)), delete(claim(X, "a")), delete(listing(Y)))
