@@ -12,7 +12,7 @@ from ..tls.directory import client_tls, reject_plaintext
 from ..tls.settings import ClientTls
 from ..world import World
 from .client import Client
-from .rpc.client import RpcClient
+from .rpc.client import open_client
 from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
@@ -100,7 +100,7 @@ def connect(
             login = None  # the certificate authenticates the user
     probe = timeout * PROBE_FRACTION
     keepalive = KeepaliveParams(dial=min(DEFAULT_KEEPALIVE.dial, probe), wait_for_settings=True, probe=probe)
-    client = RpcClient(
+    client = open_client(
         world,
         urls,
         request_timeout=timeout,

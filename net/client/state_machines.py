@@ -368,7 +368,9 @@ class Subscription(Generic[E]):
             response = await self._poll(None)
             after = response.last
         else:
-            response = await self._client.share((EVENTS, self._machine, after), partial(self._poll, after))
+            response = await self._client.connector.share(
+                (EVENTS, self._machine, after), partial(self._poll, after)
+            )
         # The next event must be retained, or be the next one to be emitted.
         next_number = after + 1
         if not response.first <= next_number <= response.last + 1:

@@ -208,9 +208,8 @@ async def _run(
             embedded.config.advertise_client_urls or embedded.config.initial_advertise_peer_urls,
             has_leader=lambda: running.node.leader_id != 0, is_paused=lambda: running.node.fitness.is_paused,
             request_timeout=timeout, login=login,
+            complete_advice=embedded.config.complete_advice, ping_application=ping_application,
         )  # fmt: skip
-        client.ping_application = ping_application
-        client.complete_advice = embedded.config.complete_advice
         with embedded.shielded():
             db = Client(client)
             async with _leaving_on_request(db, running), db:

@@ -7,7 +7,8 @@ Requests and responses are the same bytes as on the network, without frames, flo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import trio
@@ -22,6 +23,8 @@ from tercet.net.world import World
 
 from ..client.rpc.channel import Call, GrpcChannel
 from ..client.rpc.client import RpcClient
+from ..client.rpc.connection import GrpcConnection
+from ..client.rpc.connector import Connector, DialSettings
 from ..client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
 
 #: Backpressure: a stream's handler waits when this many response bytes are unread.
@@ -40,6 +43,8 @@ class LocalClient(RpcClient):
         has_leader: Returns whether the member knows a leader.
         is_paused: Returns whether the member has paused (``net.node.fitness``).
         request_timeout: See ``open_client``, which also describes ``login``.
+        complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
+        ping_application: See ``LeaseCalls``.
     """
 
     def __init__(
@@ -49,11 +54,16 @@ class LocalClient(RpcClient):
         endpoints: Sequence[str],
         *,
         has_leader: Callable[[], bool],
-        is_paused: Callable[[], bool] = lambda: False,
+        is_paused: Callable[[], bool],
         request_timeout: float,
         login: tuple[str, str] | None = None,
+        complete_advice: Callable[[str], str] | None = None,
+        ping_application: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
+        settings = DialSettings(endpoints, request_timeout)
+        super().__init__(lambda _: LocalConnector(world, settings, self._open_local_channel), login)
+        self.ping_application = ping_application
+        self._complete_advice = complete_advice
         self._methods = methods
         self._has_leader = has_leader
         self._is_paused = is_paused
@@ -62,15 +72,35 @@ class LocalClient(RpcClient):
         """See ``RpcClient``."""
         return self._is_paused()
 
+    def complete_advice(self, message: str) -> str:
+        """See ``RpcClient``."""
+        return message if self._complete_advice is None else self._complete_advice(message)
+
+    def _open_local_channel(self, tasks: ShieldedTasks) -> LocalChannel:
+        return LocalChannel(self.world, self._methods, tasks, self._has_leader, self.complete_advice)
+
+
+class LocalConnector(Connector):
+    """A connector that never dials.
+
+    Args:
+        open_local_channel: Returns a new channel whose handlers run in the given tasks.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        settings: DialSettings,
+        open_local_channel: Callable[[ShieldedTasks], LocalChannel],
+    ) -> None:
+        super().__init__(world, settings, partial(GrpcConnection, world))
+        self._open_local_channel = open_local_channel
+
     async def connection(self) -> GrpcChannel:
-        """Return the in-process channel. Never blocks."""
-        await trio.lowlevel.checkpoint_if_cancelled()
-        if self._current is None or not self._current.usable:
-            assert self._tasks is not None, "the client must be entered first"
-            self._current = LocalChannel(
-                self.world, self._methods, self._tasks, self._has_leader, self.complete_advice
-            )
-        return self._current
+        """Return the in-process channel, or a new one if that was retired. Never blocks."""
+        if self.latest is None or not self.latest.usable:
+            self.latest = self._open_local_channel(self.tasks)
+        return self.latest
 
 
 class LocalChannel(GrpcChannel):

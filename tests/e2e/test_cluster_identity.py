@@ -68,7 +68,7 @@ def test_client_with_auth_uses_its_voter_learner_and_proxy_but_no_other_cluster(
                 while len(used) < 3:
                     db._client.rotate()
                     assert (await db.status()).header.cluster_id == cluster_id
-                    used.add(db._client._rotation % len(endpoints))
+                    used.add(db._client.connector.endpoints.position % len(endpoints))
             assert used == {0, 2, 3}
 
     with ExitStack() as stack:

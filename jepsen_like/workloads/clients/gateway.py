@@ -17,6 +17,7 @@ from google.protobuf.json_format import MessageToJson
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.services import METHODS, Method
 from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.connector import Connector, DialSettings
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
 from tercet.net.connections.http_client import READ_BYTES, HttpExchange
 from tercet.net.server.gateway.gateway import ROUTES
@@ -45,12 +46,13 @@ class GatewayClient(RpcClient):
     """
 
     def __init__(self, like: RpcClient, login: tuple[str, str] | None = None) -> None:
-        super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
+        def open_channel(connection: Connection, authority: str) -> GrpcConnection:
+            return cast("GrpcConnection", GatewayConnection(like.world, connection, authority))
+
+        settings = DialSettings(like.endpoints, like.request_timeout)
+        super().__init__(lambda _: Connector(like.world, settings, open_channel), login)
         self._has_range_stream = False  # not supported by the gateway
         self.commands.batches = False
-
-    def _open_channel(self, connection: Connection, authority: str) -> GrpcConnection:
-        return cast("GrpcConnection", GatewayConnection(self.world, connection, authority))
 
 
 class _GatewayContext:

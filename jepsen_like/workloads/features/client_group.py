@@ -19,6 +19,8 @@ from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.observe import is_transient
 from tercet.net.client.rpc import Compacted, KeepaliveParams, RpcClient
+from tercet.net.client.rpc.connector import Connector, DialSettings
+from tercet.net.world import World
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
 
@@ -45,7 +47,9 @@ _FIRST_LOSSES: Final = 2  # the responses that a participant may lose before it 
 class _CountingClient(RpcClient):
     """Counts the unary calls whose errors a recipe may hide."""
 
-    failed_calls = 0  # those that have raised an exception or were cancelled
+    def __init__(self, world: World, settings: DialSettings, login: tuple[str, str] | None) -> None:
+        super().__init__(lambda _: Connector(world, settings, self._open_channel), login)
+        self.failed_calls = 0  # those that have raised an exception or were cancelled
 
     async def call(self, *arguments: Any, **options: Any) -> Any:
         """See ``RpcClient.call``."""
@@ -252,9 +256,8 @@ async def _open_participant(
     proxy.reframed_fraction = 0  # it costs time, and the workloads of the client's API cover it
     proxy.losses_left = _FIRST_LOSSES
     proxy.on_call = feature.count_call
-    client = _CountingClient(
-        proxy.world, endpoints, request_timeout=template.request_timeout, login=LOGIN, keepalive=_KEEPALIVE
-    )
+    settings = DialSettings(endpoints, template.request_timeout, keepalive=_KEEPALIVE)
+    client = _CountingClient(proxy.world, settings, LOGIN)
     await stack.enter_async_context(client)
     return Participant(proxy, client)
 

@@ -54,8 +54,8 @@ async def connect(
             probe=max(timeout * PROBE_FRACTION, _SHORTEST_SECONDS),
         ),
         identity=identity,
+        on_unreachable=log_cause,  # a watch or a lock waits for a connection indefinitely
     )
-    client.on_unreachable = log_cause  # a watch or a lock waits for a connection indefinitely
     client.receive_limit = settings.receive_limit
     if settings.token:
         client.metadata = (("token", settings.token),)

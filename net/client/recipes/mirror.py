@@ -69,7 +69,7 @@ class Mirrors:
         mirror = cast("AnyMirror", self._mirrors[key])
         mirror.users += 1
         try:
-            async with in_background(lambda: self._client.share(mirror, mirror.follow)):
+            async with in_background(lambda: self._client.connector.share(mirror, mirror.follow)):
                 yield mirror
         finally:
             mirror.users -= 1

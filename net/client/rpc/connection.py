@@ -75,6 +75,20 @@ class KeepaliveParams:
 DEFAULT_KEEPALIVE: Final = KeepaliveParams()
 
 
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """How a connection moves calls away from a server that does not respond."""
+
+    #: Called with the connection when a probe finds its server silent or without a leader.
+    on_unresponsive: Callable[[GrpcConnection], None]
+    #: Called when a server that was silent responds after all. Returns whether to accept calls again.
+    on_late_response: Callable[[GrpcConnection], bool]
+    #: Returns another connection's response to a hedge, or raises its rejection.
+    send_hedge: Callable[[Hedge], Awaitable[bytes]]
+    #: A command without a response after this many seconds starts a probe.
+    command_probe_seconds: float
+
+
 class GrpcConnection(GrpcChannel):
     """An HTTP/2 connection and its calls. Responses arrive only while ``run`` is running."""
 
@@ -85,8 +99,15 @@ class GrpcConnection(GrpcChannel):
         authority: str,
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
         framing: type[ClientFraming] = ClientFraming,
+        *,
+        failover: Failover | None = None,
     ) -> None:
-        """Send the HTTP/2 preface on ``connection``. ``authority`` is the host and port for the requests."""
+        """Send the HTTP/2 preface on ``connection``.
+
+        Args:
+            authority: The host and port for the requests.
+            failover: None: there is no other server, so nothing is hedged.
+        """
         super().__init__(world.clock)
         self._world = world
         self._connection = connection
@@ -97,9 +118,8 @@ class GrpcConnection(GrpcChannel):
         self._hedges: dict[Call, Hedge] = {}
         self._commands: dict[Call, SentRequest] = {}  # those that may still become overdue, oldest first
         self._is_probing_commands = False  # ``_probe_commands`` is running
-        self.command_probe_seconds = inf
-        #: Returns another connection's response to a hedge, or raises its rejection. None: nothing is hedged.
-        self.send_hedge: Callable[[Hedge], Awaitable[bytes]] | None = None
+        self._failover = failover
+        self._command_probe_seconds = inf if failover is None else failover.command_probe_seconds
         self._is_probing = False  # ``_probe`` is running
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
@@ -110,16 +130,16 @@ class GrpcConnection(GrpcChannel):
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
         self._lacks_leader = False  # as the member has reported since the last successful call
-        #: Called with this connection when a probe finds its server silent or without a leader.
-        self.on_unresponsive: Callable[[GrpcChannel], None] = lambda channel: None
-        #: Called when a server that was silent responds after all. Returns whether to accept calls again.
-        self.on_late_response: Callable[[], bool] = lambda: False
+        self._may_resume = True  # False after GOAWAY or ``close``
         self._silent_since: float | None = None  # set while only a probe has retired this connection
-        #: Called once, with the first cluster ID in a response, before the response's caller runs.
-        self.on_cluster_id: Callable[[int], None] | None = None
-        #: The methods of the open calls, while ``on_cluster_id`` is set.
+        self._on_cluster_id: Callable[[int], None] | None = None
+        #: The methods of the open calls, while ``_on_cluster_id`` is set.
         self._paths_for_cluster_id: dict[Call, str] = {}
         self._flush()
+
+    def when_cluster_id_arrives(self, callback: Callable[[int], None]) -> None:
+        """Call ``callback`` once, with the first cluster ID in a response, before its caller runs."""
+        self._on_cluster_id = callback
 
     async def wait_for_settings(self) -> None:
         """Wait for the server's SETTINGS. On ``OSError`` or a cancellation, the connection is closed."""
@@ -149,7 +169,7 @@ class GrpcConnection(GrpcChannel):
         if not stream_id:
             raise NotProcessed("the connection has reached its stream limit")
         call = self._calls[stream_id] = Call(self, stream_id)
-        if self.on_cluster_id is not None:
+        if self._on_cluster_id is not None:
             self._paths_for_cluster_id[call] = path
         return call
 
@@ -184,7 +204,7 @@ class GrpcConnection(GrpcChannel):
         if self._nursery is None:
             return
         request = self._probed[call] = SentRequest(path, message, metadata, self._world.clock.monotonic())
-        if path in COMMAND_PATHS and self.command_probe_seconds < inf:
+        if path in COMMAND_PATHS and self._command_probe_seconds < inf:
             self._commands[call] = request
             if not self._is_probing_commands:
                 self._is_probing_commands = True
@@ -226,7 +246,7 @@ class GrpcConnection(GrpcChannel):
             # The link may have become slow, and a new connection would then take several round trips.
             self._round_trip_seconds = self._received_at - self._silent_since
             self._silent_since = None
-            self.usable = not self._close_reason and not self.idle and self.on_late_response()
+            self.usable = not self._close_reason and not self.idle and self._try_resume()
         for event in self._framing.receive(data):
             self._handle_event(event)
         if self._framing.has_settings and not self._handshake_ended.is_set():
@@ -262,7 +282,7 @@ class GrpcConnection(GrpcChannel):
             hedge.scope.cancel()
         self._hedges.clear()
         self._paths_for_cluster_id.clear()
-        self.on_late_response = lambda: False  # break the reference cycle
+        self._may_resume = False
         calls = self._calls
         self._calls = {}
         for call in calls.values():
@@ -307,16 +327,16 @@ class GrpcConnection(GrpcChannel):
         """Continue a hedged call with its first attempt, and return to this member if it was only slow."""
         hedge = self._hedges[call]
         hedge.scope.cancel()
-        self.usable = self.usable or self.on_late_response()
+        self.usable = self.usable or self._try_resume()
         if len(call.messages) == 1:
             call.put(hedge.reconcile(call.take()))
 
     def _report_cluster_id(self, call: Call) -> None:
-        """Call ``on_cluster_id`` if the call's newest message has a cluster ID."""
+        """Call ``_on_cluster_id`` if the call's newest message has a cluster ID."""
         cluster_id = cluster_id_of(self._paths_for_cluster_id[call], call.messages[-1])
-        report = self.on_cluster_id
+        report = self._on_cluster_id
         if cluster_id and report is not None:
-            self.on_cluster_id = None
+            self._on_cluster_id = None
             self._paths_for_cluster_id.clear()
             report(cluster_id)
 
@@ -328,7 +348,7 @@ class GrpcConnection(GrpcChannel):
 
     def _handle_goaway(self, last_stream_id: int) -> None:
         """Fail the calls that the server will not process. The others continue."""
-        self.on_late_response = lambda: False
+        self._may_resume = False
         self._stop_accepting_calls()
         for call in list(self._calls.values()):
             if call.stream_id > last_stream_id:
@@ -410,7 +430,7 @@ class GrpcConnection(GrpcChannel):
                 for call in [call for call in self._probed if call.is_retryable]:
                     self._move(call)
                 was_usable = self.usable
-                self.on_unresponsive(self)
+                self._report_unresponsive()
                 if was_usable and not self.usable:
                     self._silent_since = silent_since
                 break
@@ -427,12 +447,12 @@ class GrpcConnection(GrpcChannel):
         clock = self._world.clock
         while self._commands:
             oldest, request = next(iter(self._commands.items()))
-            await clock.sleep(max(0.0, request.started_at + self.command_probe_seconds - clock.monotonic()))
+            await clock.sleep(max(0.0, request.started_at + self._command_probe_seconds - clock.monotonic()))
             if oldest.ended or not request.is_of_session:
                 self._commands.pop(oldest, None)
                 continue
-            lost_at = request.started_at + LOST_AFTER_PROBES * self.command_probe_seconds
-            if lost_at < clock.monotonic() + self.command_probe_seconds:
+            lost_at = request.started_at + LOST_AFTER_PROBES * self._command_probe_seconds
+            if lost_at < clock.monotonic() + self._command_probe_seconds:
                 await clock.sleep(max(0.0, lost_at - clock.monotonic()))
                 if self._commands.pop(oldest, None) and not oldest.has_data:
                     self._move(oldest)
@@ -444,7 +464,7 @@ class GrpcConnection(GrpcChannel):
                 if request.is_of_session and not call.has_data:
                     self._move(call)
             self._commands.clear()
-            self.on_unresponsive(self)
+            self._report_unresponsive()
         self._is_probing_commands = False
 
     async def _serves_linearizable_read(self, metadata: Metadata) -> bool:
@@ -454,13 +474,21 @@ class GrpcConnection(GrpcChannel):
         except NotProcessed:  # the client has left this member already
             return False
         call.send(MemberListRequest(linearizable=True).SerializeToString(), end=True)
-        await self._world.clock.sleep(self.command_probe_seconds)
+        await self._world.clock.sleep(self._command_probe_seconds)
         call.cancel()
         return call.error is None
 
+    def _report_unresponsive(self) -> None:
+        if self._failover is not None:
+            self._failover.on_unresponsive(self)
+
+    def _try_resume(self) -> bool:
+        """Offer this retired connection to its client again, and return whether the client has adopted it."""
+        return self._may_resume and self._failover is not None and self._failover.on_late_response(self)
+
     def _move(self, call: Call) -> None:
         """Hedge a request. End a stream or a partial response instead, which its caller then repeats."""
-        if call not in self._probed or call.has_data or self.send_hedge is None:
+        if call not in self._probed or call.has_data or self._failover is None:
             self._reset_call(call, ConnectionLost("the member does not respond"))
         elif call not in self._hedges and self._nursery is not None:
             hedge = self._hedges[call] = Hedge(self._probed[call])
@@ -468,11 +496,11 @@ class GrpcConnection(GrpcChannel):
 
     async def _run_hedge(self, call: Call, hedge: Hedge) -> None:
         """End ``call`` with the outcome of its copy, unless the first attempt has had a response."""
-        assert self.send_hedge is not None
+        assert self._failover is not None
         error: TercetError | None
         with hedge.scope:
             try:
-                response = await self.send_hedge(hedge)
+                response = await self._failover.send_hedge(hedge)
                 error = None
             except Rejected as rejection:
                 # Only the rejection of a read holds for the first attempt too.
@@ -496,7 +524,7 @@ class GrpcConnection(GrpcChannel):
             call.on_end = None  # break the reference cycle
             self._lacks_leader = call.error == NO_LEADER
             if self._lacks_leader:  # it may be cut off from a working majority
-                self.on_unresponsive(self)
+                self._report_unresponsive()
 
         call.is_retryable = True  # so that it does not keep a retired connection to a silent server open
         call.on_end = on_end

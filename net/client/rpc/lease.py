@@ -120,15 +120,15 @@ class LeaseCalls(Caller):
                         await self.renew_token()
                         has_new_token = True
                         continue
-                    self.rotate_from(connection)
+                    self.connector.rotate_from(connection)
                     if not self.reached_learner(error) or learner_rejections == LEARNERS_MAX:
                         raise
                     learner_rejections += 1
                 except TercetError:
-                    self.rotate_from(connection)
+                    self.connector.rotate_from(connection)
                     raise
         if response is None and connection is not None:
-            self.rotate_from(connection)
+            self.connector.rotate_from(connection)
         return response
 
     async def _keepalive_on_new_stream(self, connection: GrpcChannel, lease_id: int) -> bytes | None:
@@ -259,7 +259,7 @@ class KeepAlive:
                     with clock.timeout(hedge_delay) as hedge_timeout:
                         await failed.wait()
                     if hedge_timeout.cancelled_caught:
-                        self._client.rotate_from(connection)
+                        self._client.connector.rotate_from(connection)
                     # The pauses shrink again near the deadline, or one could outlast both outage and lease.
                     pause_max = max(PAUSE_SECONDS_INITIAL, (self.alive_until - clock.monotonic()) / 8)
                     await clock.sleep(min(backoff.next_delay(), pause_max))

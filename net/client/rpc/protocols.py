@@ -9,12 +9,14 @@ from tercet.core.rpc_errors import RpcError
 from tercet.net.world import World
 
 from .channel import GrpcChannel
+from .connector import Connector
 
 
 class Caller:
     """The subset of ``RpcClient`` that makes calls, renews tokens and switches endpoints."""
 
     world: World
+    connector: Connector
     request_timeout: float
     metadata: tuple[tuple[str, str], ...]
     #: How often the client has moved to a recovered or restored incarnation of its cluster.
@@ -46,7 +48,4 @@ class Caller:
         raise NotImplementedError
 
     async def renew_token(self) -> None:
-        raise NotImplementedError
-
-    def rotate_from(self, connection: GrpcChannel) -> None:
         raise NotImplementedError

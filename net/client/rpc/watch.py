@@ -210,7 +210,7 @@ class Watch:
         """
         if self._call is not None:
             self.close_stream()
-            self._client.rotate_from(self._connection)
+            self._client.connector.rotate_from(self._connection)
         if not self._resume:
             raise ConnectionLost("the stream of a watch ended")
         self.reconnects += 1
@@ -263,7 +263,9 @@ class Watch:
         try:
             call = self._connection.start(PATH, (("hasleader", "true"), *self._client.metadata))
         except NotProcessed:
-            self._client.rotate_from(self._connection)  # it is at its stream limit until other watches end
+            self._client.connector.rotate_from(
+                self._connection
+            )  # it is at its stream limit until other watches end
             raise
         call.is_retryable = True
         self._call = call
@@ -369,7 +371,7 @@ class Watch:
             self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
         except NotProcessed:
             self.close_stream()
-            self._client.rotate_from(self._connection)
+            self._client.connector.rotate_from(self._connection)
 
     def _check_cluster(self, cluster_id: int) -> None:
         """Detect a restore from a changed cluster ID (check 1). etcd's gRPC proxy may send the ID 0."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 import trio
@@ -108,3 +109,33 @@ class CallWindow:
         for waiter in self._waiting:
             waiter.decided.set()
         self._waiting.clear()
+
+
+class CallWindows:
+    """The windows of a client's current connection, by method, and how slow its member has been."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._windows: dict[str, CallWindow] = {}
+        self._slow_success_at: dict[str, float] = {}  # in monotonic seconds
+
+    def of(self, path: str, timeout: float) -> CallWindow:
+        """Return the window of a method. ``timeout`` is that of the client, in seconds."""
+        if path not in self._windows:
+            self._windows[path] = CallWindow(self._clock, path, limit_for(timeout))
+        return self._windows[path]
+
+    def on_slow_success(self, path: str) -> None:
+        """Record that a call of the method ``path`` has succeeded, but slowly."""
+        self._slow_success_at[path] = self._clock.monotonic()
+
+    def is_member_slow(self, path: str, timeout: float) -> bool:
+        """Return whether a slow call has just succeeded. A timeout then shows an overload, not a failure."""
+        return self._slow_success_at.get(path, -inf) > self._clock.monotonic() - timeout
+
+    def close(self) -> None:
+        """Forget the connection. The calls that wait for it are tried again on the next one."""
+        for window in self._windows.values():
+            window.close()
+        self._windows.clear()
+        self._slow_success_at.clear()

@@ -99,14 +99,14 @@ class Relay:
             try:
                 response = await connection.unary(method.path, request, metadata)
             except NotProcessed:
-                self._client.rotate_from(connection)
+                self._client.connector.rotate_from(connection)
                 continue
             except RpcError as error:
                 if error.code == Status.UNAVAILABLE:
-                    self._client.rotate_from(connection)
+                    self._client.connector.rotate_from(connection)
                 raise
             except OutcomeUnknown:
-                self._client.rotate_from(connection)
+                self._client.connector.rotate_from(connection)
                 raise _CONNECTION_LOST.fresh() from None
             await call.send(self._prepare_response(method, response))
             return
@@ -138,7 +138,7 @@ class Relay:
             try:
                 return connection.start(method.path, _forwarded_metadata(call.metadata))
             except NotProcessed:
-                self._client.rotate_from(connection)
+                self._client.connector.rotate_from(connection)
 
     async def _send_requests(
         self, method: Method, call: StreamCall, upstream: Call, scope: trio.CancelScope

@@ -81,11 +81,15 @@ async def run_proxy(
         identity = ClusterIdentity()
         async with (
             open_client(
-                world, config.endpoints, tls=config.tls, keepalive=config.keepalive, identity=identity
+                world,
+                config.endpoints,
+                tls=config.tls,
+                keepalive=config.keepalive,
+                identity=identity,
+                on_unreachable=lambda causes: world.probe.log("warn", causes),
             ) as client,
             trio.open_nursery() as nursery,
         ):
-            client.on_unreachable = lambda causes: world.probe.log("warn", causes)
             relay = Relay(
                 client,
                 namespace=Namespace(config.namespace) if config.namespace else None,

@@ -292,10 +292,10 @@ def test_client_gives_up_a_request_for_the_incarnation_and_repeats_it(sent: list
                 sent.clear()
                 await db.status()
             await env.sim.sleep(61)
-            assert not db._client._channels
+            assert not db._client.connector._channels
             await db.put("a", "1")
             assert sent.count("Incarnation") == 2
-            assert db._client._identity.incarnation == claim.incarnation
+            assert db._client.connector._identity.incarnation == claim.incarnation
 
     with_cluster(test)
 

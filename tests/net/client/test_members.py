@@ -93,9 +93,9 @@ def test_sync_keeps_the_choice_of_tls_and_skips_learners(
 
     async def main(world: World) -> None:
         client = open_client(world, [configured], tls=tls)
-        client._use_endpoints_of([learner])
+        client.connector.use_endpoints_of([learner])
         assert client.endpoints == (configured,)
-        client._use_endpoints_of([voter, learner])
+        client.connector.use_endpoints_of([voter, learner])
         assert client.endpoints == (expected,)
 
     run_in_world(main)

@@ -78,7 +78,7 @@ def test_abandoned_watch_is_cancelled_at_the_next_change() -> None:
         async with setting.connect() as db:
             async for _ in db.watch("k", since=await db.put("k", "1") - 1):
                 break
-            current = db._client._current
+            current = db._client.connector.latest
             assert current is not None and not current.idle
             await db.put("k", "2")
             await setting.sim.sleep(0.1)

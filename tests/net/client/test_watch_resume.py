@@ -26,7 +26,9 @@ OLD_ETCD = {"reported_version": "3.4.23"}
 @pytest.fixture
 def without_incarnations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the members reject the request for their incarnation, as etcd does."""
-    monkeypatch.setattr("tercet.net.client.rpc.client.INCARNATION_PATH", "/tercetpb.ClusterHealth/Unknown")
+    monkeypatch.setattr(
+        "tercet.net.client.rpc.cluster_connector.INCARNATION_PATH", "/tercetpb.ClusterHealth/Unknown"
+    )
 
 
 async def next_within(setting: ClusterEnv, items: AsyncIterator[Item], seconds: float = 15) -> Item | None:

@@ -16,7 +16,7 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
@@ -130,7 +130,7 @@ async def member(directory: Path) -> AsyncIterator[RunningMember]:
 def client_of(running: RunningMember) -> RpcClient:
     """Return a client of the member."""
     world = real_world("client", write_log=lambda _: None)
-    return RpcClient(world, [f"http://{running.client_addresses[0]}"], request_timeout=90)
+    return open_client(world, [f"http://{running.client_addresses[0]}"], request_timeout=90)
 
 
 async def fetch(address: str, path: str) -> tuple[str, list[str]]:

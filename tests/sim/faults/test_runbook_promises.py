@@ -14,6 +14,8 @@ from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.choices import OPENING_RUNS
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
 from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.cluster_connector import ClusterConnector
+from tercet.net.client.rpc.connector import Connector
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.membership import auto_promote, force_flag, survivors
 from tercet.net.peers.transport import Peer, Peers, _Route
@@ -26,7 +28,7 @@ from tests.support.plugins.seeds import Scan
 from tests.tools.default_campaign import default_plans
 
 _serve_reverse = Peers._serve_reverse
-_move_to = RpcClient._move_to
+_report_restore = RpcClient._report_restore
 
 
 def run(runbook: str, seed: int) -> RunResult:
@@ -88,8 +90,8 @@ async def always_reaches_leader(*_: object) -> bool:
     return True
 
 
-def move_without_counting(self: RpcClient, *arguments: Any) -> None:
-    _move_to(self, *arguments)
+def move_without_counting(self: RpcClient) -> None:
+    _report_restore(self)
     self.restores = 0
 
 
@@ -107,12 +109,12 @@ BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
     "recovery leaves one member": ("recover", survivors, "force_new_cluster", ignore_uncommitted_changes),
     "needless recovery is rejected": ("recover", survivors.Survey, "check", do_nothing),
     "a new cluster is forced once": ("recover", force_flag, "read_identity", lambda *_: StoredIdentity()),
-    "a client follows a recovery": ("recover", RpcClient, "_reaches_leader", always_reaches_leader),
+    "a client follows a recovery": ("recover", ClusterConnector, "_reaches_leader", always_reaches_leader),
     "a recovery ends a lease": ("lost-members-return", KeepAlive, "_on_restore", do_nothing),
-    "a recovery ends a watch": ("recover", RpcClient, "_move_to", move_without_counting),
+    "a recovery ends a watch": ("recover", RpcClient, "_report_restore", move_without_counting),
     "only a healthy learner is promoted": ("replace", auto_promote.AutoPromoter, "_check_lag", do_nothing),
     "a healthy learner is promoted": ("replace", Peers, "_serve_reverse", dial_in_reverse_once),
-    "a client learns of a new voter": ("replace", RpcClient, "_use_endpoints_of", do_nothing),
+    "a client learns of a new voter": ("replace", Connector, "use_endpoints_of", do_nothing),
     "a restore bumps the revision": ("restore", restore, "restored_buckets", ignore_bump),
 }
 

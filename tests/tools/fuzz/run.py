@@ -22,7 +22,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 
@@ -215,7 +215,7 @@ class _Witness:
 
     def client(self) -> RpcClient:
         """Return a new client for this member."""
-        return RpcClient(self._world, [self._url], request_timeout=10.0, login=self._login)
+        return open_client(self._world, [self._url], request_timeout=10.0, login=self._login)
 
     async def work(self) -> None:
         """Write and read until ``finished`` is set. The current round is completed first."""
@@ -312,7 +312,7 @@ async def fuzz(
     world = real_world("fuzz", write_log=lambda line: None, environment={})
     if canaries is not None:
         urls = [endpoint.client_url for endpoint in endpoints]
-        await canaries.fill(partial(RpcClient, world, urls, request_timeout=10.0))
+        await canaries.fill(partial(open_client, world, urls, request_timeout=10.0))
     identity = ANONYMOUS if canaries is None else canaries.identity
     login = None if canaries is None else canaries.login
     witnesses = [

@@ -24,6 +24,7 @@ from tests.support.paths import ROOT
 #: The code in which a wrong statement puts data at stake.
 SCOPE: Final = (
     "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py"
+    " net/client/rpc/connector.py net/client/rpc/cluster_connector.py net/client/rpc/endpoints.py"
     " net/client/rpc/client.py net/client/rpc/commands.py net/client/rpc/retry.py net/client/retry_queue.py"
     " net/client/transaction.py net/client/rpc/lease.py net/client/lease.py"
     " net/client/rpc/watch.py net/client/watch.py net/client/observe.py net/client/recipes"

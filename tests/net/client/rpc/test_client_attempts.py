@@ -440,8 +440,7 @@ async def test_each_lap_of_dials_prefers_the_next_address_after_a_longer_pause(p
 @proxied()
 async def test_each_outage_of_all_endpoints_is_reported_once(proxy: Proxy) -> None:
     reports: list[str] = []
-    async with proxy.client() as client:
-        client.on_unreachable = reports.append
+    async with proxy.client(on_unreachable=reports.append) as client:
         for down, count in [("abc", 1), ("ab", 1), ("ab", 1), ("abc", 2)]:
             proxy.down = down
             client.rotate()

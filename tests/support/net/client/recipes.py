@@ -18,7 +18,8 @@ import tercet
 from tercet.net.client.lease import Lease
 from tercet.net.client.recipes.spread.claim import Claim
 from tercet.net.client.recipes.spread.runner import LOGGER
-from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.client import RpcClient, open_client
+from tercet.net.client.rpc.connector import Connector, DialSettings
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import Event, WatchBatch
@@ -42,7 +43,9 @@ async def settle() -> None:
 
 def new_claim(world: World, seconds: float = LONG_TTL) -> Claim:
     """Return a claim that needs no cluster. Its lease expires after ``seconds``."""
-    alive = KeepAlive(RpcClient(world, ["http://n1:2379"]), 1, alive_until=world.clock.monotonic() + seconds)
+    alive = KeepAlive(
+        open_client(world, ["http://n1:2379"]), 1, alive_until=world.clock.monotonic() + seconds
+    )
     return Claim(b"key", 7, Lease(1, LONG_TTL, world.clock, alive))
 
 
@@ -54,7 +57,7 @@ class ObservedClient(RpcClient):
     """A real client that records and disturbs its calls, by gRPC method. Renewals are exempt."""
 
     def __init__(self, world: World, endpoints: tuple[str, ...]) -> None:
-        super().__init__(world, endpoints)
+        super().__init__(lambda _: Connector(world, DialSettings(endpoints), self._open_channel))
         self.calls: list[str] = []
         self.requests: defaultdict[str, list[Any]] = defaultdict(list)
         self.events: list[Event] = []  # that its watches have delivered
@@ -204,7 +207,7 @@ class RecipeEnv:
         world = replace(self.sim.adopt("app"), report_task=self.task_events.append)
         self.client = ObservedClient(world, simulation.cluster.endpoints)
         self.db = tercet.Client(self.client)
-        self.rpc = RpcClient(world, simulation.cluster.endpoints)
+        self.rpc = open_client(world, simulation.cluster.endpoints)
         self.other = tercet.Client(self.rpc)
         self.nursery: trio.Nursery
 
