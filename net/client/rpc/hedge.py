@@ -92,7 +92,9 @@ class Hedge:
             return response  # the caller reports it
         for failure in failures:
             if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
+                # The other copy may have run, so the command must not be sent again in a new session.
                 failure.cause = rpc.CallFailure.RESULT_DROPPED
+                failure.code = Status.UNKNOWN  # a member that has dropped a result sends ABORTED
             elif failure.code == Status.RESOURCE_EXHAUSTED:
                 failure.code = TIMEOUT.code
                 failure.message = TIMEOUT.message

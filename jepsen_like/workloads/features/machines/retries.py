@@ -348,8 +348,8 @@ def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> 
 def _is_expiry(failure: rpc.CallFailure) -> bool:
     """Return whether the cluster has failed a call because its session has expired."""
     if failure.cause == rpc.CallFailure.RESULT_DROPPED:
-        # ``Hedge.reconcile`` gives this cause to the expiry of a hedged request, but keeps its message.
-        return failure.message != sessions.DROPPED.message
+        # ``Hedge.reconcile`` gives this cause to the expiry of a hedged request, with a code of its own.
+        return failure.code == Status.UNKNOWN
     return failure.cause == rpc.CallFailure.SESSION_EXPIRED
 
 
