@@ -57,8 +57,7 @@ from .node.startup_gate import StartupGate
 from .peers.server import HELLO_TIMEOUTS, PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
-from .server.console.handler import Console
-from .server.grpc.durations import CallDurations
+from .server.console.live_trace import Player
 from .server.grpc.flush import Flusher
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
 from .server.http.health import Notices
@@ -102,7 +101,6 @@ class RunningMember:
     parts: MemberParts
     methods: Methods
     server: ClientServer
-    console: Console
     ready: trio.Event
     lifecycle: Lifecycle
     notices: Notices
@@ -118,12 +116,16 @@ async def run_member(
     world: World,
     config: MemberConfig,
     *,
+    create_player: Callable[[], Player] | None = None,
     task_status: trio.TaskStatus[RunningMember] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Run one member until it is cancelled or removed from its cluster.
 
     The task counts as started once it listens, which is before ``RunningMember.ready`` is set. A node that
     joins with ``peers`` may have to start over as another member, so it counts only once it is ready.
+
+    Args:
+        create_player: Creates the trace player of the console, on its first use. None disables the player.
 
     Raises:
         OSError: An address cannot be bound, or the audit log cannot be opened.
@@ -137,7 +139,7 @@ async def run_member(
     """
     was_evicted = False
     try:
-        while await _run(world, config, task_status, was_evicted=was_evicted):
+        while await _run(world, config, create_player, task_status, was_evicted=was_evicted):
             was_evicted = True
             world.probe.log("warn", "this node was removed before it became a voter; joining again")
     except BaseExceptionGroup as group:
@@ -150,7 +152,12 @@ async def run_member(
 
 
 async def _run(
-    world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember], *, was_evicted: bool
+    world: World,
+    config: MemberConfig,
+    create_player: Callable[[], Player] | None,
+    task_status: trio.TaskStatus[RunningMember],
+    *,
+    was_evicted: bool,
 ) -> bool:
     """Find the cluster, open the listeners and the data, and run the member. Errors may be in groups.
 
@@ -195,7 +202,7 @@ async def _run(
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
             world = tracer.world
             await scopes.enter_async_context(tracer.writing())
-        member = _Member(world, config, start, recovered, ignored_force_reason)
+        member = _Member(world, config, start, recovered, ignored_force_reason, create_player)
         for url, claim in claims.items():  # an election may be faster than the first handshake
             member.node.guard.on_claim_at(url, claim)
         try:
@@ -284,6 +291,7 @@ async def _prepare_data(world: World, config: MemberConfig) -> BootstrapResult |
 
 def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: BaseException | None) -> None:
     """Store the reason for which a member has stopped, if it must not start again. ``error`` stopped it."""
+    removal = node.removal
     errors = _leaves(error) if isinstance(error, BaseExceptionGroup) else [error]
     inconsistencies = [leaf for leaf in errors if isinstance(leaf, InconsistentData)]
     if inconsistencies:
@@ -291,12 +299,10 @@ def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: Bas
         record_exclusion(world, config.data_dir, exclusion)
     elif node.guard.is_superseded:
         record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.SUPERSEDED, SUPERSEDED))
-    elif node.removal.noticed.is_set() and read_identity(world.disk, config.data_dir).stage_of(
-        node.member_id
-    ):
-        if node.removal.confirmed.is_set() or node.member_id in node.machine.members.removed:
+    elif removal.noticed.is_set() and read_identity(world.disk, config.data_dir).stage_of(node.member_id):
+        if removal.confirmed.is_set() or node.member_id in node.machine.members.removed:
             update_identity(world.disk, config.data_dir, join=Join(node.member_id, Stage.EVICTED))
-    elif node.removal.confirmed.is_set():  # until then, the last voter may need this member's vote
+    elif removal.confirmed.is_set():  # until then, the last voter may need this member's vote
         record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.REMOVED, REMOVED))
 
 
@@ -320,6 +326,7 @@ class _Member:
         start: BootstrapResult,
         recovered: RecoveredState,
         ignored_force_reason: str,
+        create_player: Callable[[], Player] | None,
     ) -> None:
         """Create the components around the recovered state, and connect them to each other."""
         recorder = FlightRecorder(world)
@@ -370,7 +377,7 @@ class _Member:
             flush=flusher.flush,
         )
         self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
-        self._services = Services(self._parts, world, config)
+        self._services = Services(self._parts, world, config, create_player)
         rollout = self._services.rollout
         self._notices = Notices(
             ignored_force_reason, rollout.unavailable_machines, rollout.unreadable_machines
@@ -458,16 +465,13 @@ class _Member:
             self._peers,
             self._peer_server,
         )
-        timed_paths = services.timed_paths
-        durations = CallDurations(world)
-        services.health_monitor.reporter.request_durations = partial(durations.merged, timed_paths)
         self._client_http = make_http1_handler(
             node,
             config,
             services,
             self._v2 if config.enable_v2 else None,
             gate,
-            durations,
+            services.durations,
             services.health_monitor,
             self._notices,
         )
@@ -478,7 +482,7 @@ class _Member:
             None if has_separate_http_port else self._client_http,
             limits=server_limits(config),
             gate=gate,
-            durations=durations,
+            durations=services.durations,
             flusher=flusher,
         )
         self._metrics_http = make_metrics_handler(node, config, gate, services.health_monitor, self._notices)
@@ -509,7 +513,6 @@ class _Member:
                     parts=self._parts,
                     methods=self._services,
                     server=self._client_server,
-                    console=self._services.console,
                     ready=self._ready,
                     lifecycle=self._lifecycle,
                     notices=self._notices,

@@ -17,7 +17,7 @@ import socket
 import stat
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
@@ -51,8 +51,10 @@ from ..membership.exclusion import REMOVED, MemberRemoved
 from ..membership.recovery_hints import describe, recovery_steps
 from ..proxies.v2.server import run_proxy, starts_as_proxy
 from ..real.member_world import member_world
-from ..real.world import RealProbe, default_host
+from ..real.world import default_host
 from ..server.console.live_trace import Player
+from ..server.failpoints import FailPoints
+from ..server.http.connection import make_router_handler, only_http
 from ..telemetry.log_queue import flush_logs
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import GcPauses
@@ -123,9 +125,16 @@ def _run(
         except ValueError as problem:
             sys.stderr.write(f"tercet: {problem}\n")
             return 1
+    try:
+        failpoints = _read_failpoints(environment)
+    except ValueError as problem:
+        sys.stderr.write(f"tercet: {problem}\n")
+        return 1
     raise_open_files_limit()
     try:
-        world = member_world(config, environment, owns_process=True)
+        world = member_world(
+            config, environment, owns_process=True, failpoint=failpoints.reach if failpoints else None
+        )
     except UnsupportedPlatform as problem:
         sys.stderr.write(f"tercet: {problem}\n")
         return 1
@@ -136,7 +145,7 @@ def _run(
     if isinstance(metrics, Metrics):
         metrics.registry.register(GcPauses())
     _log_start(world.probe, config, startup.warnings)
-    return _run_until_exit(world, config, environment, arguments, player)
+    return _run_until_exit(world, config, environment, arguments, player, failpoints)
 
 
 def _print_stacks_on_fatal_signals() -> None:
@@ -169,10 +178,11 @@ def _run_until_exit(
     environment: Mapping[str, str],
     arguments: Sequence[str],
     player: Callable[[], Player] | None,
+    failpoints: FailPoints | None,
 ) -> int:
     """Run the event loop and return the exit status. After a failure, print the steps to recover."""
     try:
-        return trio.run(_serve, world, config, player, strict_exception_groups=True)
+        return trio.run(_serve, world, config, player, failpoints, strict_exception_groups=True)
     except KeyboardInterrupt:
         return 128 + int(signal.SIGINT)  # as a shell reports it
     except MemberRemoved as problem:
@@ -218,24 +228,24 @@ def _warn_about_pure_python(probe: Probe) -> None:
             )
 
 
-async def _serve(world: World, config: MemberConfig, player: Callable[[], Player] | None) -> int:
+async def _serve(
+    world: World, config: MemberConfig, player: Callable[[], Player] | None, failpoints: FailPoints | None
+) -> int:
     """Run the member or the proxy until a stop signal arrives, or the member is removed. Return 0."""
     if config.tls_dir:
         check_member(world, config.tls_dir, config.name, config.advertised_urls)
-    serve_failpoints = _failpoint_task(world)
     try:
         with trio.CancelScope() as scope, _stop_on_signal(world, scope):
             async with trio.open_nursery() as nursery:
-                if serve_failpoints is not None:
-                    await nursery.start(serve_failpoints)
+                if failpoints is not None:
+                    await nursery.start(_serve_failpoints, world, failpoints)
                 running: RunningMember | None = await nursery.start(
-                    _run_member_or_proxy, world, config, scope
+                    _run_member_or_proxy, world, config, player, scope
                 )
                 _tune_gc()
                 _shorten_switch_interval()
                 nursery.start_soon(_notify_when_ready, world, running)
                 if running is not None:  # a member, not a proxy
-                    running.console.player = player
                     if config.memory_mlock:
                         _lock_memory(world)
                     _log_addresses(world, running)
@@ -273,32 +283,27 @@ def _log_addresses(world: World, running: RunningMember) -> None:
     )
 
 
-def _failpoint_task(world: World) -> Callable[..., Awaitable[None]] | None:
-    """Return the task that serves the failpoint port, or None if failpoints are disabled."""
-    address = world.environment.get("GOFAIL_HTTP", "")
-    probe = world.probe
-    if not address or not isinstance(probe, RealProbe):
+def _read_failpoints(environment: Mapping[str, str]) -> FailPoints | None:
+    """Return the initial failpoints, or None if they are disabled. Malformed ones raise ``ValueError``."""
+    if not environment.get("GOFAIL_HTTP"):
         return None
-    from ..server.failpoints import FailPoints
-    from ..server.http.connection import make_router_handler, only_http
+    return FailPoints(environment.get("GOFAIL_FAILPOINTS", ""))
 
-    points = FailPoints(world.environment.get("GOFAIL_FAILPOINTS", ""))
-    probe.point = points.reach
-    handler = make_router_handler(points)
 
-    async def serve(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        listener = await listen(world, read_url(address))
-        task_status.started()
-        await ConnectionLimiter(world, "fail point", FAIL_POINT_CONNECTIONS).accept_loop(
-            listener, only_http(world, handler)
-        )
-
-    return serve
+async def _serve_failpoints(
+    world: World, failpoints: FailPoints, *, task_status: trio.TaskStatus[None]
+) -> None:
+    """Serve the failpoint port until cancelled."""
+    listener = await listen(world, read_url(world.environment["GOFAIL_HTTP"]))
+    task_status.started()
+    limiter = ConnectionLimiter(world, "fail point", FAIL_POINT_CONNECTIONS)
+    await limiter.accept_loop(listener, only_http(world, make_router_handler(failpoints)))
 
 
 async def _run_member_or_proxy(
     world: World,
     config: MemberConfig,
+    player: Callable[[], Player] | None,
     scope: trio.CancelScope,
     *,
     task_status: trio.TaskStatus[RunningMember | None] = trio.TASK_STATUS_IGNORED,
@@ -309,7 +314,7 @@ async def _run_member_or_proxy(
     """
     if not starts_as_proxy(world, config):
         try:
-            await run_member(world, config, task_status=task_status)
+            await run_member(world, config, create_player=player, task_status=task_status)
             scope.cancel()
             return
         except ClusterFull:

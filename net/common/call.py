@@ -105,3 +105,6 @@ class Methods(Protocol):
 
     @property
     def stream(self) -> Mapping[str, StreamHandler]: ...
+
+    def is_authenticated(self, metadata: Mapping[str, str], common_name: str) -> bool:
+        """See ``net.common.request_memory.IsAuthenticated``. This grants no access."""

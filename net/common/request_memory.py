@@ -21,13 +21,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 from sortedcontainers import SortedDict
 
 from .response_memory import CHECKS, PROGRESS_BYTES, STALL_SECONDS
 from .work import WorkReport
+
+#: Returns whether a request may use the pool of ``MEMBER_BYTES``, from its metadata and the common name of
+#: its client certificate.
+IsAuthenticated: TypeAlias = Callable[[Mapping[str, str], str], bool]
 
 #: Limit on the announced sizes of the uploads that one connection continues. A single one may be larger.
 CONNECTION_BYTES: Final = 4 << 20
@@ -147,8 +151,6 @@ class RequestMemory:
     def __init__(self) -> None:
         #: The number of uploads that wait for their connection or for a pool.
         self.waiting = 0
-        #: Returns whether the metadata and the certificate's common name of a request identify a user.
-        self.is_authenticated: Callable[[Mapping[str, str], str], bool] = lambda metadata, common_name: True
         self._authenticated = _Pool(MEMBER_BYTES)
         self._anonymous = _Pool(ANONYMOUS_BYTES)
         # The accounts that have uploads.
@@ -187,16 +189,19 @@ class RequestAccount:
     """
 
     __slots__ = (
-        "_admitted_bytes", "_free_bytes", "_idle_checks", "_memory", "_queue", "_uploads", "disconnect",
-        "progress",
+        "_admitted_bytes", "_free_bytes", "_idle_checks", "_is_authenticated", "_memory", "_queue",
+        "_uploads", "disconnect", "progress",
     )  # fmt: skip
 
-    def __init__(self, memory: RequestMemory, disconnect: Callable[[], None]) -> None:
+    def __init__(
+        self, memory: RequestMemory, is_authenticated: IsAuthenticated, disconnect: Callable[[], None]
+    ) -> None:
         """Create an account without uploads. ``memory`` knows it only while it has some."""
         self.disconnect = disconnect
         #: The bytes that the client has sent since it last counted as active. The transport may add to it.
         self.progress = 0
         self._memory = memory
+        self._is_authenticated = is_authenticated
         self._uploads: dict[Upload, None] = {}
         # The uploads that wait for ``CONNECTION_BYTES``, oldest first.
         self._queue: dict[Upload, None] = {}
@@ -229,7 +234,7 @@ class RequestAccount:
             common_name: Of the client certificate; "" if there is none.
         """
         memory = self._memory
-        pool = memory._authenticated if memory.is_authenticated(metadata, common_name) else memory._anonymous
+        pool = memory._authenticated if self._is_authenticated(metadata, common_name) else memory._anonymous
         upload = Upload(self, pool, size, allowed=window, on_granted=on_granted)
         self._uploads[upload] = None
         memory._holders[self] = None

@@ -26,7 +26,7 @@ from .disk import working_directory
 from .log_file import RealLogFile
 from .user_code import WALL_FACTOR, ThreadedUserCode
 from .watchdog import Watchdog
-from .world import real_world
+from .world import Failpoint, real_world
 
 LOGGER = logging.getLogger("tercet.member")
 _BLOCKED_SECONDS_MIN = 2.0  # Fixed: time on this host's CPU.
@@ -34,13 +34,18 @@ _EMBEDDED_DESCRIPTORS = 256  # the share under a low limit, half of which would 
 
 
 def member_world(
-    config: MemberConfig, environment: Mapping[str, str] | None = None, *, owns_process: bool = False
+    config: MemberConfig,
+    environment: Mapping[str, str] | None = None,
+    *,
+    owns_process: bool = False,
+    failpoint: Failpoint | None = None,
 ) -> World:
     """Create a member's world from its configuration. ``environment`` defaults to the process's.
 
     Args:
         owns_process: Whether the member may use all descriptors, freeze the heap, and end the process if a
             state machine call blocks the interpreter. If not, its default log output is ``logging``.
+        failpoint: See ``real_world``.
 
     Raises:
         OSError: A log output file cannot be opened, or tracing is enabled without its packages.
@@ -59,6 +64,7 @@ def member_world(
         reuse_port=config.socket_reuse_port,
         local_address=config.local_address,
         directory=working_directory(),  # a state machine or an embedding program may change it
+        failpoint=failpoint,
     )
     if not owns_process:  # the member's clients must not take all of the program's descriptors
         share = max(world.descriptors // 2, min(world.descriptors, _EMBEDDED_DESCRIPTORS))

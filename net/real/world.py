@@ -497,18 +497,21 @@ class RealCompute:
         return await trio.to_thread.run_sync(function, limiter=self._limiter, abandon_on_cancel=True)
 
 
+#: Called with the name of each failpoint that is hit; see ``Probe.point`` and ``net.server.failpoints``.
+Failpoint: TypeAlias = Callable[[str], float | None]
+
+
 class RealProbe:
-    """Logging and metrics of a real member. Set ``step`` to record a trace."""
+    """Logging, metrics and failpoints of a real member."""
 
     __slots__ = ("_count", "_gauge", "_log", "_observe", "limiter", "metrics", "point", "step")
 
-    def __init__(self, log: JsonLog, metrics: Metrics) -> None:
+    def __init__(self, log: JsonLog, metrics: Metrics, failpoint: Failpoint) -> None:
         self._log = log
         self.limiter = WarningLimiter(time.monotonic, log.log)
         self.metrics = metrics
-        self.step: Callable[[object, object, object], None] | None = None
-        #: Called with the name of each failpoint that is hit (``net.server.failpoints``).
-        self.point: Callable[[str], float | None] = _ignore_failpoint
+        self.step: Callable[[object, object, object], None] | None = None  # a trace wraps this probe
+        self.point = failpoint
         self._count = metrics.count
         self._gauge = metrics.gauge
         self._observe = metrics.observe
@@ -579,6 +582,7 @@ def real_world(
     reuse_port: bool = False,
     local_address: str = "",
     directory: str = "",
+    failpoint: Failpoint | None = None,
 ) -> World:
     """Create the production world for a member or client.
 
@@ -593,6 +597,7 @@ def real_world(
         environment: The environment variables. None uses the process's.
         reuse_port: Set SO_REUSEPORT, so that other processes that set it may listen on the same ports.
         local_address: The source IP address of outgoing connections of its family; "" lets the kernel choose.
+        failpoint: None disables failpoints.
 
     Raises:
         OSError: A log file cannot be opened.
@@ -604,7 +609,8 @@ def real_world(
     console = log_format == "console"
     if write_log is None:
         write_log = _open_log_queue(log_outputs, log_rotation, clock, metrics, console=console).write
-    probe = RealProbe(JsonLog(write_log, clock.wall, log_level, console=console), metrics)
+    log = JsonLog(write_log, clock.wall, log_level, console=console)
+    probe = RealProbe(log, metrics, failpoint or _ignore_failpoint)
     return World(
         name=name,
         clock=clock,

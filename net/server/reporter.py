@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
 
 import msgspec
 
@@ -45,9 +44,15 @@ class Load(msgspec.Struct):
 class Reporter:
     """Writes the reports of one member. Create one per node: it registers a peer call handler."""
 
-    def __init__(self, world: World, parts: MemberParts, config: MemberConfig) -> None:
-        #: Returns the durations of all requests so far. The member sets it once it has a client server.
-        self.request_durations: Callable[[], Histogram] = partial(Histogram, ())
+    def __init__(
+        self,
+        world: World,
+        parts: MemberParts,
+        config: MemberConfig,
+        request_durations: Callable[[], Histogram],
+    ) -> None:
+        """``request_durations`` returns the seconds of all requests so far."""
+        self._request_durations = request_durations
         self._world = world
         self._node = parts.node
         self._parts = parts
@@ -108,7 +113,7 @@ class Reporter:
         probe = self._world.probe
         return Load(
             time=self._world.clock.monotonic(),
-            requests=Buckets.of(self.request_durations()),
+            requests=Buckets.of(self._request_durations()),
             fsync=Buckets.of(histogram_of(probe, "etcd_disk_wal_fsync_duration_seconds")),
             lag=Buckets.of(histogram_of(probe, "tercet_event_loop_lag_seconds")),
         )

@@ -37,6 +37,7 @@ class ServerState:
         self.world = world
         self.limits = limits
         self.flusher = flusher
+        self.is_authenticated = methods.is_authenticated
         self.durations = durations or CallDurations(world)
         #: None in a proxy.
         self.traffic = traffic_of(methods)

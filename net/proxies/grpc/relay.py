@@ -87,6 +87,10 @@ class Relay:
 
     # ---- unary calls
 
+    def is_authenticated(self, metadata: Mapping[str, str], common_name: str) -> bool:
+        """Return True: only the members know the users, so all callers share the large pool for uploads."""
+        return True
+
     async def _unary(self, method: Method, call: StreamCall) -> None:
         """Forward one request and its response. Only a request that was not processed is sent again.
 

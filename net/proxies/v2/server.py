@@ -84,7 +84,9 @@ async def run_proxy(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(endpoints.run)
             upstreams = Upstreams(world, config.proxy, dialer, nursery)
-            serve = only_http(world, make_router_handler(V2ProxyHandler(config, endpoints, upstreams)))
+            router = V2ProxyHandler(config, endpoints, upstreams)
+            # Only the members know the users, so all callers of a proxy share the large pool for uploads.
+            serve = only_http(world, make_router_handler(router, is_authenticated=lambda *_: True))
             _start_accepting(world, listeners, serve, nursery)
             addresses = tuple(listener.address for listener in listeners.client)
             world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)

@@ -55,15 +55,16 @@ class Authenticator:
         behavior: Behavior,
         *,
         client_cert_auth: bool,
+        on_invalid_token: Callable[[Credentials], None],
     ) -> None:
         """Subscribe to the node, to notice changes of the permissions.
 
         Args:
             client_cert_auth: Whether the certificate identifies a caller without a token.
+            on_invalid_token: Called with a call whose token is rejected.
         """
         self.behavior = behavior
-        #: Called with a call whose token is rejected.
-        self.on_invalid_token: Callable[[Credentials], None] = lambda _: None
+        self._on_invalid_token = on_invalid_token
         self._node = node
         self._tokens = tokens
         self._clock = clock
@@ -132,7 +133,7 @@ class Authenticator:
         if not auth.enabled and is_token_tolerated:
             return ANONYMOUS
         if user is None:
-            self.on_invalid_token(call)
+            self._on_invalid_token(call)
             raise rpc_errors.INVALID_AUTH_TOKEN.fresh()
         if isinstance(call, RequestRecord):
             call.user = user.name
@@ -147,16 +148,6 @@ class Authenticator:
         if token is not None:
             return self._tokens.look_up(token) is not None
         return self._client_cert_auth and common_name in auth.users
-
-    def name_of(self, metadata: Mapping[str, str], common_name: str) -> str:
-        """Return the user of a request's token, or else ``common_name``. Only for display: it checks nothing.
-
-        Unlike ``identify``, it does not extend the life of the token.
-        """
-        token = _token_of(metadata)
-        if token is None:
-            return common_name
-        return self._tokens.owner(token) or common_name
 
     def require(self, user: Identity, check: Check) -> None:
         """Raise the error of ``check``, if there is one."""
@@ -219,6 +210,17 @@ def as_user(user: Identity, kind: int, payload: bytes) -> tuple[int, bytes]:
     if not user.revision:  # an anonymous caller
         return kind, payload
     return AS_USER, wrap(user, kind, payload)
+
+
+def display_name(tokens: TokenProvider, metadata: Mapping[str, str], common_name: str) -> str:
+    """Return the user of a request's token, or else ``common_name``.
+
+    Unlike ``Authenticator.identify``, it checks nothing, and does not extend the life of the token.
+    """
+    token = _token_of(metadata)
+    if token is None:
+        return common_name
+    return tokens.owner(token) or common_name
 
 
 def _token_of(metadata: Mapping[str, str]) -> str | None:

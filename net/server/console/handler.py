@@ -85,6 +85,7 @@ class Console:
         authenticator: Authenticator,
         health_monitor: HealthMonitor,
         recorder: RequestRecorder,
+        create_player: Callable[[], Player] | None,
     ) -> None:
         """Register the peer call handlers, even if the console is disabled. Create only one per node."""
         self._recorder = recorder
@@ -95,8 +96,7 @@ class Console:
         self._has_v2 = config.enable_v2
         self.overview = Overview(parts.node, health_monitor)
         self._recordings = Recordings(world, parts)
-        #: Creates the trace player on first use; None if no player is available.
-        self.player: Callable[[], Player] | None = None
+        self._create_player = create_player  # None if no player is available
         self._player_instance: Player | None = None
         parts.peer_calls.register(TRANSFER_LEADER, self._transfer_as_leader)
 
@@ -205,8 +205,8 @@ class Console:
 
     def _load_player(self) -> Player | None:
         """Return the trace player, which is created on first use, or None if this member has none."""
-        if self._player_instance is None and self.player is not None:
-            self._player_instance = self.player()
+        if self._player_instance is None and self._create_player is not None:
+            self._player_instance = self._create_player()
         return self._player_instance
 
     async def _transfer_as_leader(self, payload: bytes) -> bytes:

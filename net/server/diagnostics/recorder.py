@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Final
 
 from tercet.core import rpc_errors
@@ -17,7 +18,8 @@ from tercet.core.wire.services import METHODS
 from tercet.net.common.call import UnaryCall
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.server.auth.authenticator import Authenticator, Credentials
+from tercet.net.server.auth.authenticator import Credentials, display_name
+from tercet.net.server.auth.tokens import TokenProvider
 from tercet.net.telemetry.request_record import RecordedCall, RequestRecord
 from tercet.net.world import Probe, Span, SpanExporter, World
 
@@ -44,8 +46,8 @@ _SLOW_ENTRY: Final = "apply request took too long"
 class RequestRecorder:
     """The diagnostics of one member's requests. The member must serve requests inside ``running``."""
 
-    def __init__(self, world: World, node: Node, config: MemberConfig, authenticator: Authenticator) -> None:
-        """Set up the diagnostics that ``config`` enables, and subscribe to invalid tokens."""
+    def __init__(self, world: World, node: Node, config: MemberConfig, tokens: TokenProvider) -> None:
+        """Set up the diagnostics that ``config`` enables."""
         #: The unary methods whose calls must pass through ``wrap``. The set is changed in place.
         self.paths: set[str] = set()
         self.slow_call_seconds = config.warning_unary_request_duration
@@ -53,13 +55,12 @@ class RequestRecorder:
         self._probe: Probe = world.probe
         self._now = world.clock.monotonic
         self._config = config
-        self._name_of = authenticator.name_of
+        self._name_of = partial(display_name, tokens)
         self._audit = AuditLog(world, node, config, self._user_of) if config.audit_log else None
         self._spans: SpanExporter | None = None
         self._logs_requests = False
         self._on_end = self.end  # bound once, and not for each call
         self.set_log_level(config.log_level)
-        authenticator.on_invalid_token = self._on_invalid_token
 
     @property
     def is_auditing(self) -> bool:
@@ -172,7 +173,8 @@ class RequestRecorder:
             index=entry.index,
         )
 
-    def _on_invalid_token(self, caller: Credentials) -> None:
+    def on_invalid_token(self, caller: Credentials) -> None:
+        """Log and audit a call whose token was rejected."""
         remote = remote_of(caller)
         self._probe.log("warn", "invalid auth token", remote=remote)
         self.reject_login("", remote, rpc_errors.INVALID_AUTH_TOKEN)

@@ -78,7 +78,9 @@ class GrpcConnection:
         self.account = Account(server.world.response_memory, self._close_stalled_reader)
         self.protocol.account = self.account
         self.protocol.needs_admission = True
-        request_account = RequestAccount(server.world.request_memory, self._close_stalled_sender)
+        request_account = RequestAccount(
+            server.world.request_memory, server.is_authenticated, self._close_stalled_sender
+        )
         self._large_requests = LargeRequests(
             self.protocol, request_account, server.flusher.request, self.client_common_name
         )

@@ -6,7 +6,7 @@ task. An inline request that fails before it has any effect is repeated in the t
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, closing, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
@@ -16,6 +16,7 @@ import trio
 
 from tercet.core.rpc_errors import NOT_READY
 from tercet.core.wire.services import Method
+from tercet.net.common.request_memory import IsAuthenticated
 from tercet.net.common.tasks import in_background
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.node.node import Node
@@ -74,9 +75,11 @@ def make_http1_handler(
         gate: Holds requests for client data while it is closed. None disables waiting.
         durations: Records the gateway's calls, unless it is None.
         health_monitor: Supplies that report and the metrics of the cluster's health. None omits them.
+        notices: What the health checks report about the other components.
     """
     handlers = Handlers(node, config, methods, v2, gate, durations, health_monitor, notices)
-    return make_router_handler(handlers, inline=v2, gate=gate)
+    is_authenticated = _authenticate_nobody if methods is None else methods.is_authenticated
+    return make_router_handler(handlers, inline=v2, gate=gate, is_authenticated=is_authenticated)
 
 
 def make_metrics_handler(
@@ -92,18 +95,26 @@ def make_metrics_handler(
     )
 
 
+def _authenticate_nobody(metadata: Mapping[str, str], common_name: str) -> bool:
+    return False
+
+
 def make_router_handler(
-    router: Router, inline: InlineRouter | None = None, gate: StartupGate | None = None
+    router: Router,
+    inline: InlineRouter | None = None,
+    gate: StartupGate | None = None,
+    is_authenticated: IsAuthenticated = _authenticate_nobody,
 ) -> Http1Handler:
     """Return a connection handler for a router, wrapped in ``isolate_errors``.
 
     Args:
         inline: Serves requests outside the gateway without a task. If None, ``router`` gets all of them.
         gate: A request waits for it and gets 503 if it stays closed. None disables waiting.
+        is_authenticated: By default, all large requests share the small pool of unknown callers.
     """
 
     async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
-        await _HttpConnection(world, connection, router, inline, gate).serve(first_bytes)
+        await _HttpConnection(world, connection, router, inline, gate, is_authenticated).serve(first_bytes)
 
     return _RouterHandler(router, isolate_errors(handler))
 
@@ -140,6 +151,7 @@ class _HttpConnection:
         router: Router,
         inline: InlineRouter | None,
         gate: StartupGate | None,
+        is_authenticated: IsAuthenticated,
     ) -> None:
         self._world = world
         self._connection = connection
@@ -149,7 +161,7 @@ class _HttpConnection:
         self._gateway = router.gateway if router.config.enable_grpc_gateway else None
         self._errors = router.gateway.errors if router.gateway else ErrorFormat()
         self._connected_scope = trio.CancelScope()  # see ``_while_connected``
-        self._http = HttpProtocol(world, connection, router.config.max_request_bytes)
+        self._http = HttpProtocol(world, connection, router.config.max_request_bytes, is_authenticated)
 
     @property
     def _origin(self) -> str:

@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeAlias
 
 import trio
 
-from tercet.net.common.request_memory import RequestAccount
+from tercet.net.common.request_memory import IsAuthenticated, RequestAccount
 from tercet.net.common.response_memory import Account
 from tercet.net.common.work_budget import SLICE_SECONDS
 from tercet.net.world import Connection, World
@@ -75,10 +75,12 @@ class HttpProtocol:
     Headers and trailers are passed as CRLF-terminated lines.
     """
 
-    def __init__(self, world: World, connection: Connection, max_request_bytes: int) -> None:
+    def __init__(
+        self, world: World, connection: Connection, max_request_bytes: int, is_authenticated: IsAuthenticated
+    ) -> None:
         """Set up the parser and the memory accounts. ``max_request_bytes`` may raise the body limit."""
         self.account = Account(world.response_memory, connection.close)
-        self.uploads = Uploads(RequestAccount(world.request_memory, connection.close))
+        self.uploads = Uploads(RequestAccount(world.request_memory, is_authenticated, connection.close))
         self.headers: Mapping[str, str] = {}  # of the task's request
         self.is_http_1_0 = False  # the task's request is HTTP/1.0, which has no chunks
         self.streaming = False  # the task has begun a response and not ended it

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 import trio
 
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.server.auth.authenticator import Authenticator
+from tercet.net.server.auth.authenticator import Authenticator, display_name
 from tercet.net.server.parts import MemberParts
 
 from ...common.work_budget import WorkBudget
 from ...config.member_config import MemberConfig
 from ...storage.quota import Quota
+from ...telemetry.metrics import Histogram
 from ...world import World
 from ..auth.passwords import Passwords
 from ..auth.tokens import open_tokens
 from ..console.handler import Console
+from ..console.live_trace import Player
 from ..diagnostics.recorder import RequestRecorder
+from ..grpc.durations import CallDurations
 from ..health_monitor import HealthMonitor
 from ..read_scheduler import ReadScheduler
 from ..reporter import Reporter
@@ -60,9 +66,24 @@ class Services:
         "_write_responses", "_key_waiters", "_authenticator", "_dispatcher", "_services",
     )  # fmt: skip
 
-    def __init__(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
+    def __init__(
+        self,
+        parts: MemberParts,
+        world: World,
+        config: MemberConfig,
+        create_player: Callable[[], Player] | None = None,
+    ) -> None:
         """Create all services, and subscribe them to the events of the node and the backend."""
         self._create_shared_components(parts, world, config)
+        self.console = Console(
+            world,
+            parts,
+            config,
+            self._authenticator,
+            self.health_monitor,
+            self.request_recorder,
+            create_player,
+        )
         self._create_stateful_services(parts, world, config)
         methods = self._register_methods(parts, world, config)
         self._dispatcher = methods
@@ -70,6 +91,7 @@ class Services:
         self.unary = methods.unary
         self.stream = methods.stream
         self.rules = methods.rules
+        self.is_authenticated = methods.is_authenticated
         #: The unary methods whose duration does not depend on other clients.
         self.timed_paths = {path for path in self.unary if not self.rules[path].may_block}
         self.traffic.timed_paths = self.timed_paths
@@ -91,21 +113,21 @@ class Services:
             world, parts.peer_calls, timeout=config.request_timeout, window=config.shared_limits.peer_calls
         )
         self._tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
+        self.request_recorder = RequestRecorder(world, node, config, self._tokens)
         authenticator = Authenticator(
             node,
             self._tokens,
             world.clock,
             config.behavior,
             client_cert_auth=config.client_tls.client_cert_auth,
+            on_invalid_token=self.request_recorder.on_invalid_token,
         )
         self._authenticator = authenticator
-        world.request_memory.is_authenticated = authenticator.is_known
-        self.request_recorder = RequestRecorder(world, node, config, authenticator)
-        self.traffic = TrafficMonitor(world, authenticator.name_of, self.request_recorder)
-        self.health_monitor = HealthMonitor(world.clock, parts, Reporter(world, parts, config))
-        self.console = Console(
-            world, parts, config, authenticator, self.health_monitor, self.request_recorder
-        )
+        self.traffic = TrafficMonitor(world, partial(display_name, self._tokens), self.request_recorder)
+        #: The transports record the duration of each call here.
+        self.durations = CallDurations(world)
+        reporter = Reporter(world, parts, config, self._request_durations)
+        self.health_monitor = HealthMonitor(world.clock, parts, reporter)
         self.quota = Quota(
             node,
             parts.database_size,
@@ -210,6 +232,9 @@ class Services:
         parts.node.on_installed.append(self._on_snapshot_installed)
         world.probe.add_source(lambda: service_samples(self.watch.hub, self.leases))
         world.probe.add_source(self.health_monitor.samples)
+
+    def _request_durations(self) -> Histogram:
+        return self.durations.merged(self.timed_paths)
 
     def _on_snapshot_installed(self, revision_before: int) -> None:
         """Resynchronize watchers and waiters after a snapshot replaces the state machine."""

@@ -61,6 +61,7 @@ class Dispatcher:
         self.unary: dict[str, UnaryHandler | UnaryTask] = {}
         self.stream: dict[str, StreamHandler] = {}
         self.rules: dict[str, Rule] = {}
+        self.is_authenticated = authenticator.is_known
         self._probe = probe
         self._node = node
         self._authenticator = authenticator

@@ -113,6 +113,10 @@ def start_of_put(framing: ClientFraming, size: int, path: str = PUT) -> bytes:
     return framing.take_output() + header + frame_message(bytes(VALUE))[:size]
 
 
+def account_in(memory: RequestMemory) -> RequestAccount:
+    return RequestAccount(memory, is_authenticated=lambda *_: True, disconnect=lambda: None)
+
+
 def begin(account: RequestAccount, size: int, on_granted: Callable[[], None] = lambda: None) -> Upload:
     """Begin an upload, and request all of it."""
     upload = account.begin(size, 0, {}, "", on_granted)
@@ -123,7 +127,7 @@ def begin(account: RequestAccount, size: int, on_granted: Callable[[], None] = l
 def fill(memory: RequestMemory) -> list[Upload]:
     """Take the whole pool, and both places beyond it."""
     size = request_memory.MEMBER_BYTES + request_memory.FREE_BYTES
-    return [begin(RequestAccount(memory, lambda: None), size) for _ in range(3)]
+    return [begin(account_in(memory), size) for _ in range(3)]
 
 
 def on_member(
@@ -299,8 +303,8 @@ def test_connections_take_turns_and_only_the_one_with_many_waiting_uploads_is_fu
     monkeypatch.setattr(request_memory, "WAITING_MAX", 20)
     memory = RequestMemory()
     held = fill(memory)
-    busy = RequestAccount(memory, lambda: None)
-    other = RequestAccount(memory, lambda: None)
+    busy = account_in(memory)
+    other = account_in(memory)
     size = request_memory.CONNECTION_BYTES
     many = [begin(busy, size) for _ in range(20)]
     few = [begin(other, size) for _ in range(2)]
@@ -507,7 +511,7 @@ def test_waiting_requests_cost_other_calls_nothing_and_leave_when_reset(
     protocol.needs_admission = True
     memory, framing = RequestMemory(), ClientFraming("member")
     fill(memory)
-    requests = LargeRequests(protocol, RequestAccount(memory, lambda: None), lambda: None, "")
+    requests = LargeRequests(protocol, account_in(memory), lambda: None, "")
     protocol.receive(b"".join(start_of_put(framing, WINDOW) for _ in range(5)), 0.0)
     requests.update()
     assert (memory.waiting, protocol.active_requests) == (5, {})

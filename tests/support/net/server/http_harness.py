@@ -73,6 +73,9 @@ class Methods:
         self.lock_requested = trio.Event()
         self.lock_ended = trio.Event()
 
+    def is_authenticated(self, metadata: object, common_name: str) -> bool:
+        return True
+
     def _range(self, call: UnaryCall) -> None:
         request = rpc.RangeRequest.FromString(call.message)
         self.seen.append((request.key, dict(call.metadata)))

@@ -28,6 +28,9 @@ class Services:
     unary: dict[str, UnaryHandler] = field(default_factory=dict)
     stream: dict[str, StreamHandler] = field(default_factory=dict)
 
+    def is_authenticated(self, metadata: object, common_name: str) -> bool:
+        return True
+
 
 def echo(call: UnaryCall) -> None:
     call.reply(call.message)
