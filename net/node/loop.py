@@ -71,6 +71,9 @@ class RaftLoop:
     """Runs one node. Only the member knows this object; all other components use the ``Node``.
 
     Args:
+        storage: The WAL.
+        outbox: Sends messages to the peers.
+        snapshots: Sends and installs snapshots.
         flush: Writes the buffered responses of all client connections. Called once per iteration.
     """
 
@@ -90,7 +93,7 @@ class RaftLoop:
         snapshots: Snapshots,
         flush: Callable[[], None],
     ) -> None:
-        """Nothing happens before ``run``."""
+        """Create the loop. It starts no task and no I/O before ``run``."""
         self._world = world
         self._node = node
         self._requests = node.requests
@@ -167,13 +170,14 @@ class RaftLoop:
     def _is_idle(self) -> bool:
         """Return whether an iteration would do nothing. Proposals and reads may be waiting for a leader."""
         node = self._node
+        requests = self._requests
         return not (
             self._inbox.messages
             or self._durable_batches
             or self._tick_due
             or self._inbox.events
-            or (self._requests.queue.ready and node.may_propose())
-            or (self._requests.reads.should_start_round and node.leader_id)
+            or (requests.queue.ready and node.may_propose())
+            or (requests.reads.should_start_round and node.leader_id)
             or node.applier.has_work
             or self._commit_notifier
         )
@@ -181,6 +185,7 @@ class RaftLoop:
     def _iterate(self) -> None:
         """Step the core with all queued input, and then execute the effects of those steps together."""
         node = self._node
+        requests = self._requests
         if self._serves_lease_reads and node.role == Role.LEADER:
             self._tick_by_clock()
         elif self._tick_due:
@@ -194,11 +199,11 @@ class RaftLoop:
             self._process_inbox()
         if self._inbox.events:
             self._process_driver_events()
-        if self._requests.queue.ready and node.may_propose():
-            for event in self._requests.queue.take():
+        if requests.queue.ready and node.may_propose():
+            for event in requests.queue.take():
                 self._step(event)
-        if self._requests.reads.should_start_round and node.leader_id:
-            context = self._requests.reads.start_round(self._requests.now)
+        if requests.reads.should_start_round and node.leader_id:
+            context = requests.reads.start_round(requests.now)
             self._step(ReadIndex(context))
         self._execute_effects()
 
@@ -307,9 +312,8 @@ class RaftLoop:
         if type(message) is AppendRequest and drops_entries and message.entries:
             return  # as if it were lost: the leader sends the entries again
         if type(message) is ProposeRequest and node.role == Role.LEADER:
-            self._requests.queue.defer(
-                message, self._requests.now
-            )  # the follower never sends a proposal again
+            # The follower never sends a proposal again, so it must not be dropped.
+            self._requests.queue.defer(message, self._requests.now)
             return
         self._step(Receive(message))
 

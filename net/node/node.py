@@ -2,7 +2,7 @@
 
 It has no task and performs no I/O, and it depends on no driver. So it is created first, every driver gets it
 as an argument, and a test can create one without a cluster. ``net.node.loop.RaftLoop`` is created last, and
-brings it to life:
+runs it::
 
     services, timers --> requests --+                       +--> peers, WAL, snapshots
                                     +--> RaftLoop <--> step-+
@@ -19,11 +19,7 @@ from tercet.core import raft
 from tercet.core.incarnation import NO_INCARNATION, Claim, Incarnation
 from tercet.core.machine import Alarm, Machine
 from tercet.core.members import MemberView
-from tercet.core.raft.types import (
-    Role,
-    SoftState,
-    TransferLeader,
-)
+from tercet.core.raft.types import Role, SoftState, TransferLeader
 
 from ..common.work_budget import WorkBudget
 from ..world import World
@@ -232,7 +228,7 @@ class Node:
             self.inbox.waker.wake()
 
     def update_backlog(self) -> None:
-        """Judge the backlog, and near a full disk also the fitness, by the current state."""
+        """Recompute the backlog from the core's state. If the disk is nearly full, also the fitness."""
         backlog = self.backlog
         was_full = backlog.is_full
         backlog.update(self.state, self.machine.counters.unsaved_kept_bytes)

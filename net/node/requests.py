@@ -18,10 +18,7 @@ from tercet.core.machine import ApplyResult, Machine
 from tercet.core.members import MemberCommand, conf_change
 from tercet.core.raft import RaftState
 from tercet.core.raft.quorum import reached
-from tercet.core.raft.types import (
-    Effects,
-    Role,
-)
+from tercet.core.raft.types import Effects, Role
 from tercet.core.rpc_errors import RpcError
 
 from ..common.work import Wait, WorkReport
@@ -123,7 +120,7 @@ class Requests:
         Args:
             kind: A ``core.command.Command``.
             payload: The serialized request.
-            done: Called in the node's task, or immediately if the proposal is rejected.
+            done: Called in the loop's task, or immediately if the proposal is rejected.
             deadline: Monotonic seconds; defaults to and is capped by the member's request timeout. After a
                 timeout, the outcome is unknown.
             client: The connection that the limits count it against. All proposals with None count as one.
@@ -210,9 +207,8 @@ class Requests:
 
     def propose_internal(self, kind: int, payload: bytes, done: Done) -> None:
         """Like ``propose``, without the limits on client requests. Also allowed on a learner."""
-        error = (
-            rpc_errors.STOPPED if self._node.has_stopped else self._node.machine.apply_version.rejection(kind)
-        )
+        node = self._node
+        error = rpc_errors.STOPPED if node.has_stopped else node.machine.apply_version.rejection(kind)
         if error:
             done(error)
             return

@@ -193,7 +193,8 @@ class Incoming(Protocol):
     async def serve(self, connection: Connection) -> None:
         """Serve a reverse connection that this member has dialed, like one that it has accepted."""
 
-    def is_connected(self, member_id: int) -> bool: ...
+    def is_connected(self, member_id: int) -> bool:
+        """Return whether that member has an open connection to this one."""
 
 
 class Peers:
