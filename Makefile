@@ -19,7 +19,7 @@ WORKERS ?= 4
 TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
-FAST_TESTS := tests/core tests/net/node tests/net/storage tests/net/sweeps/test_wal_sweeps.py
+FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/test_wal_sweeps.py
 # The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
@@ -29,7 +29,7 @@ NIGHTLY_MINUTES ?= 30
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
-	@echo "make fast           lint, and test the core, the Raft node and storage: Python only, about a minute"
+	@echo "make fast           lint, and test the core, the Raft loop and storage: Python only, about a minute"
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"

@@ -128,9 +128,9 @@ NOT_STARTED = RpcUnavailable(
 )
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.
 NOT_READY = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
-#: See ``net.node.incarnation_guard``.
+#: See ``net.replica.incarnation_guard``.
 DISPLACED = RpcUnavailable(Status.UNAVAILABLE, "etcdserver: another cluster has this member's ID")
-#: The member accepts no entries (``net.node.fitness``). The write was not proposed.
+#: The member accepts no entries (``net.replica.fitness``). The write was not proposed.
 PAUSED = RpcUnavailable(
     Status.UNAVAILABLE, "etcdserver: member is paused by a full or slow disk; use another"
 )

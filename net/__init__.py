@@ -11,7 +11,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     server  startup
     client
     background  peers  real  storage
-    node
+    replica
     connections
     config
     tls

@@ -48,23 +48,23 @@ from .membership.lifecycle.running import Lifecycle
 from .membership.lifecycle.start import confirm_address, find_place, has_data, latest_members
 from .membership.publish import log_soft_state, publish, publish_cluster_version
 from .membership.settings_check import configured_urls, warn_about_settings
-from .node.future import Future
-from .node.limits import Limits
-from .node.loop import RaftLoop
-from .node.node import Node
-from .node.peer_calls import PeerCalls
-from .node.startup_gate import StartupGate
 from .peers.server import HELLO_TIMEOUTS, PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
+from .replica.future import Future
+from .replica.limits import Limits
+from .replica.loop import RaftLoop
+from .replica.peer_calls import PeerCalls
+from .replica.replica import Replica
+from .replica.startup_gate import StartupGate
 from .server.console.live_trace import Player
 from .server.grpc.flush import Flusher
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
 from .server.http.health import Notices
 from .server.limits import server_limits
 from .server.mux import ClientServer
-from .server.node_metrics import node_samples
 from .server.parts import MemberParts
+from .server.replica_metrics import replica_samples
 from .server.services import Services
 from .server.v2.router import V2Router
 from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
@@ -97,7 +97,7 @@ class RunningMember:
     the ``StartupGate``: wait for ``ready`` before calling it.
     """
 
-    node: Node
+    replica: Replica
     parts: MemberParts
     methods: Methods
     server: ClientServer
@@ -204,15 +204,15 @@ async def _run(
             await scopes.enter_async_context(tracer.writing())
         member = _Member(world, config, start, recovered, ignored_force_reason, create_player)
         for url, claim in claims.items():  # an election may be faster than the first handshake
-            member.node.guard.on_claim_at(url, claim)
+            member.replica.guard.on_claim_at(url, claim)
         try:
             async with in_background(once_voter.run) if is_joining else nullcontext():
                 await member.run(listeners, task_status)
         except BaseException as error:
-            _record_diagnosis(world, config, member.node, error)
+            _record_diagnosis(world, config, member.replica, error)
             raise
-        _record_diagnosis(world, config, member.node, error=None)
-    if member.node.guard.is_superseded:
+        _record_diagnosis(world, config, member.replica, error=None)
+    if member.replica.guard.is_superseded:
         raise superseded_error(config)
     return read_identity(world.disk, config.data_dir).stage_of(member_id) == Stage.EVICTED
 
@@ -247,7 +247,7 @@ class _StartedOnceVoter:
     async def run(self) -> None:
         running = await self._running.wait()
         await running.ready.wait()
-        if not running.node.is_stopping:  # a removed learner is no learner either
+        if not running.replica.is_stopping:  # a removed learner is no learner either
             await self._world.disk.offload(self._end_join)
             self._task_status.started(running)
 
@@ -289,28 +289,30 @@ async def _prepare_data(world: World, config: MemberConfig) -> BootstrapResult |
     return start
 
 
-def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: BaseException | None) -> None:
+def _record_diagnosis(
+    world: World, config: MemberConfig, replica: Replica, error: BaseException | None
+) -> None:
     """Store the reason for which a member has stopped, if it must not start again. ``error`` stopped it."""
-    removal = node.removal
+    removal = replica.removal
     errors = _leaves(error) if isinstance(error, BaseExceptionGroup) else [error]
     inconsistencies = [leaf for leaf in errors if isinstance(leaf, InconsistentData)]
     if inconsistencies:
-        exclusion = Exclusion(node.member_id, Cause.INCONSISTENT_DATA, str(inconsistencies[0]))
+        exclusion = Exclusion(replica.member_id, Cause.INCONSISTENT_DATA, str(inconsistencies[0]))
         record_exclusion(world, config.data_dir, exclusion)
-    elif node.guard.is_superseded:
-        record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.SUPERSEDED, SUPERSEDED))
-    elif removal.noticed.is_set() and read_identity(world.disk, config.data_dir).stage_of(node.member_id):
-        if removal.confirmed.is_set() or node.member_id in node.machine.members.removed:
-            update_identity(world.disk, config.data_dir, join=Join(node.member_id, Stage.EVICTED))
+    elif replica.guard.is_superseded:
+        record_exclusion(world, config.data_dir, Exclusion(replica.member_id, Cause.SUPERSEDED, SUPERSEDED))
+    elif removal.noticed.is_set() and read_identity(world.disk, config.data_dir).stage_of(replica.member_id):
+        if removal.confirmed.is_set() or replica.member_id in replica.machine.members.removed:
+            update_identity(world.disk, config.data_dir, join=Join(replica.member_id, Stage.EVICTED))
     elif removal.confirmed.is_set():  # until then, the last voter may need this member's vote
-        record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.REMOVED, REMOVED))
+        record_exclusion(world, config.data_dir, Exclusion(replica.member_id, Cause.REMOVED, REMOVED))
 
 
 class _Member:
     """The components of a member, constructed but not yet running."""
 
     COMPONENTS = (
-        "node", "_loop", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls",
+        "replica", "_loop", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls",
         "_promoter", "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters",
         "_world.budget", "_world.request_memory", "_world.response_memory", "_space_alarm", "_compactor",
         "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http", "_lifecycle",
@@ -343,8 +345,8 @@ class _Member:
             self._hello_seconds = max(self._hello_seconds, HANDSHAKE_SECONDS)
         flusher = Flusher()
 
-        # Each component gets all that it needs as arguments: the node first, and the loop last.
-        self.node = Node(
+        # Each component gets all that it needs as arguments: the replica first, and the loop last.
+        self.replica = Replica(
             world,
             cluster_id=start.identity.cluster_id,
             state=recovered.state,
@@ -357,26 +359,26 @@ class _Member:
         self._peers = self._create_peers()
         self._snapshots = SnapshotDriver(
             world,
-            self.node.member_id,
-            self.node.inbox.post,
+            self.replica.member_id,
+            self.replica.inbox.post,
             self._peers,
             self._committer,
             config.peer_timeout,
         )
-        self._committer.attach(self.node)
+        self._committer.attach(self.replica)
 
         self._certificates = CertificateCheck(world, config)
         self._parts = MemberParts(
-            node=self.node,
-            peer_calls=PeerCalls(world.probe, self.node, self._peers.call),
-            gate=StartupGate(world.clock, self.node),
+            replica=self.replica,
+            peer_calls=PeerCalls(world.probe, self.replica, self._peers.call),
+            gate=StartupGate(world.clock, self.replica),
             committer=self._committer,
             recorder=recorder,
             database_size=self._committer.sizes,
             warning=lambda: self._certificates.warning,
             flush=flusher.flush,
         )
-        self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
+        self._build_background_tasks(world, config, self.replica, self._parts.peer_calls)
         self._services = Services(self._parts, world, config, create_player)
         rollout = self._services.rollout
         self._notices = Notices(
@@ -385,13 +387,13 @@ class _Member:
         health = self._services.health_monitor
         self._lifecycle = Lifecycle(world, config, self._parts, self._peers, health, self._is_removal_final)
         compact = self._compactor.compact if config.compacts_near_quota else None
-        self._space_alarm = SpaceAlarmMonitor(world, self.node, self._services.quota, compact)
-        self._build_peer_server(world, config, self.node)
-        self._build_client_servers(world, config, self.node, flusher)
-        self._subscribe(world, self.node, self._peers)
+        self._space_alarm = SpaceAlarmMonitor(world, self.replica, self._services.quota, compact)
+        self._build_peer_server(world, config, self.replica)
+        self._build_client_servers(world, config, self.replica, flusher)
+        self._subscribe(world, self.replica, self._peers)
         self._loop = RaftLoop(
             world,
-            self.node,
+            self.replica,
             storage=recovered.storage,
             outbox=self._peers,
             snapshots=self._snapshots,
@@ -406,7 +408,7 @@ class _Member:
         is_tls_only = all(read_url(url).secure for url in config.listen_peer_urls)
         return Peers(
             self._world,
-            self.node,
+            self.replica,
             self._initial_peer_urls,
             config.initial_advertise_peer_urls,
             dialer,
@@ -416,32 +418,32 @@ class _Member:
         )
 
     def _build_background_tasks(
-        self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
+        self, world: World, config: MemberConfig, replica: Replica, peer_calls: PeerCalls
     ) -> None:
         """Create the components that act on timers. They also register the peer calls that they serve."""
         self._compactor = Compactor(
-            world, node, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
+            world, replica, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
         )
         self._versions = VersionMonitor(
-            world, node, peer_calls, config.reported_version, config.downgrade_check_time
+            world, replica, peer_calls, config.reported_version, config.downgrade_check_time
         )
-        self._clock_check = ClockCheck(world, node, peer_calls, config.clock_check_time)
-        self._apply_version = ApplyVersionMonitor(world, node, peer_calls, config.max_apply_version)
+        self._clock_check = ClockCheck(world, replica, peer_calls, config.clock_check_time)
+        self._apply_version = ApplyVersionMonitor(world, replica, peer_calls, config.max_apply_version)
         self._promoter = AutoPromoter(
-            world, node, peer_calls, config.election_timeout_ms / 1000, has_peers=bool(config.peers)
+            world, replica, peer_calls, config.election_timeout_ms / 1000, has_peers=bool(config.peers)
         )
-        self._corruption = _create_corruption_check(world, config, node, peer_calls)
+        self._corruption = _create_corruption_check(world, config, replica, peer_calls)
 
-    def _build_peer_server(self, world: World, config: MemberConfig, node: Node) -> None:
+    def _build_peer_server(self, world: World, config: MemberConfig, replica: Replica) -> None:
         """Create the server of the peer port, which also serves the reverse connections of ``Peers``."""
         self._peer_http = make_http1_handler(
-            node, config, None, health_monitor=self._services.health_monitor, notices=self._notices
+            replica, config, None, health_monitor=self._services.health_monitor, notices=self._notices
         )
         self._peer_server = PeerServer(
             world,
-            node,
+            replica,
             admit=self._admit,
-            deliver=node.inbox.deliver,
+            deliver=replica.inbox.deliver,
             call_handler=self._parts.peer_calls.serve,
             http_handler=partial(self._peer_http, world),
             snapshot_handler=self._snapshots.serve,
@@ -450,13 +452,15 @@ class _Member:
             hello_seconds=self._hello_seconds,
         )
 
-    def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
+    def _build_client_servers(
+        self, world: World, config: MemberConfig, replica: Replica, flusher: Flusher
+    ) -> None:
         """Create the v2 API and the handlers of the client and metrics ports."""
         services = self._services
         gate = self._parts.gate
         self._v2 = V2Router(
             world,
-            node,
+            replica,
             config,
             services,
             services.quota,
@@ -466,7 +470,7 @@ class _Member:
             self._peer_server,
         )
         self._client_http = make_http1_handler(
-            node,
+            replica,
             config,
             services,
             self._v2 if config.enable_v2 else None,
@@ -485,11 +489,13 @@ class _Member:
             durations=services.durations,
             flusher=flusher,
         )
-        self._metrics_http = make_metrics_handler(node, config, gate, services.health_monitor, self._notices)
+        self._metrics_http = make_metrics_handler(
+            replica, config, gate, services.health_monitor, self._notices
+        )
 
-    def _subscribe(self, world: World, node: Node, peers: Peers) -> None:
-        """Register for metric scrapes, and for the events of the node."""
-        world.probe.add_source(partial(node_samples, self._parts, self._config, world.build))
+    def _subscribe(self, world: World, replica: Replica, peers: Peers) -> None:
+        """Register for metric scrapes, and for the events of the replica."""
+        world.probe.add_source(partial(replica_samples, self._parts, self._config, world.build))
         world.probe.add_source(self._committer.space.samples)
         world.probe.add_source(partial(peer_samples, peers, self._peer_server))
         client_tls = self._config.client_tls
@@ -498,10 +504,10 @@ class _Member:
             from .tls.expiry import expiry_samples  # lazy: slow to import
 
             world.probe.add_source(partial(expiry_samples, world, client_tls, peer_tls))
-        node.on_soft_state.append(partial(log_soft_state, world))
-        node.on_members.append(self._update_peers)
-        node.on_slow_entry.append(self._services.request_recorder.on_slow_entry)
-        node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
+        replica.on_soft_state.append(partial(log_soft_state, world))
+        replica.on_members.append(self._update_peers)
+        replica.on_slow_entry.append(self._services.request_recorder.on_slow_entry)
+        replica.on_applied.append(lambda: self._snapshots.on_applied(replica.applied_index))
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled or removed, and then shut down gracefully, unless a task has failed."""
@@ -509,7 +515,7 @@ class _Member:
             cancel_tasks = await nursery.start(self._run_tasks, listeners)
             task_status.started(
                 RunningMember(
-                    node=self.node,
+                    replica=self.replica,
                     parts=self._parts,
                     methods=self._services,
                     server=self._client_server,
@@ -525,7 +531,7 @@ class _Member:
                 )
             )
             try:
-                await self.node.removal.noticed.wait()
+                await self.replica.removal.noticed.wait()
                 await self._leave_the_cluster()
             finally:
                 if not self._failed:
@@ -547,13 +553,15 @@ class _Member:
         log = self._world.probe.log
         log("warn", "server error", error=REMOVED)
         seconds = self._config.peer_timeout  # peers may still need responses
-        if self.node.removal.was_leader:
+        if self.replica.removal.was_leader:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
-        may_be_needed = len(self.node.machine.members.voters()) == 1 and not self.node.guard.is_superseded
-        if may_be_needed and not self.node.removal.confirmed.is_set():
+        may_be_needed = (
+            len(self.replica.machine.members.voters()) == 1 and not self.replica.guard.is_superseded
+        )
+        if may_be_needed and not self.replica.removal.confirmed.is_set():
             log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
-            await self.node.removal.confirmed.wait()
+            await self.replica.removal.confirmed.wait()
         log("warn", "move this data-dir aside before starting a new member", data_dir=self._config.data_dir)
 
     # Peers.
@@ -563,7 +571,7 @@ class _Member:
 
         This also records ``urls``, which the sender advertises, so that this member can dial it.
         """
-        if sender in self.node.machine.members.removed:
+        if sender in self.replica.machine.members.removed:
             is_final = self._is_removal_final(sender)
             return HelloReject(f"member {sender:x} has been removed from the cluster", removed=is_final)
         known = self._peers.peers.get(sender)
@@ -581,8 +589,8 @@ class _Member:
 
         Until a voter has saved the removal, a crash could make the cluster need that member's vote again.
         """
-        has_saved = self._committer.meta.index >= self.node.members_index
-        return member_id in self.node.machine.members.removed and has_saved and not self.node.is_learner
+        has_saved = self._committer.meta.index >= self.replica.members_index
+        return member_id in self.replica.machine.members.removed and has_saved and not self.replica.is_learner
 
     def _update_peers(self) -> None:
         """Update the peer connections after a membership change.
@@ -590,8 +598,8 @@ class _Member:
         The peers are the members in the applied state. Until that state contains this member, they also
         include the members that existed when it joined. Removed members are disconnected.
         """
-        members = self.node.machine.members
-        has_applied_own_addition = members.get(self.node.member_id) is not None
+        members = self.replica.machine.members
+        has_applied_own_addition = members.get(self.replica.member_id) is not None
         if has_applied_own_addition:
             self._initial_peer_urls = {}  # the applied state now covers all members that were added earlier
         urls_by_member = {
@@ -643,7 +651,7 @@ class _Member:
         """Start the tasks of the components. None of them accepts a connection."""
         nursery.start_soon(self._loop.run)
         nursery.start_soon(self._committer.run)
-        nursery.start_soon(self._committer.space.run, self.node)
+        nursery.start_soon(self._committer.space.run, self.replica)
         nursery.start_soon(self._compactor.run)
         quota_bytes = self._services.quota.limit
         if self._config.compacts_near_quota and quota_bytes > 0:
@@ -664,11 +672,11 @@ class _Member:
         if self._config.clock_check_time:
             nursery.start_soon(self._clock_check.run)
         if reason := self._notices.ignored_force_reason:
-            nursery.start_soon(report_ignored_flag, self._world, self.node, reason)
+            nursery.start_soon(report_ignored_flag, self._world, self.replica, reason)
         if self._config.peers:
             nursery.start_soon(self._lifecycle.run)
-        nursery.start_soon(warn_about_settings, self._world, self._config, self.node, self._ready)
-        nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
+        nursery.start_soon(warn_about_settings, self._world, self._config, self.replica, self._ready)
+        nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.replica)
 
     def _accept_peers_and_scrapes(self, nursery: trio.Nursery, listeners: Listeners) -> None:
         server = self._peer_server
@@ -692,14 +700,14 @@ class _Member:
 
         The announcement follows the whole recovered log, so the ``StartupGate`` is open once it is applied.
         """
-        await publish(self._world, self._config, self.node, self._snapshots.receiver)
-        await publish_cluster_version(self._world, self._config, self.node)
+        await publish(self._world, self._config, self.replica, self._snapshots.receiver)
+        await publish_cluster_version(self._world, self._config, self.replica)
         if self._config.peers:
             await self._lifecycle.publish_address()
         if self._config.auto_promote or self._config.peers:
             await self._promoter.become_voter()
         # Only a member that has caught up knows whether clients must log in.
-        if self._config.peers and not self.node.machine.auth.enabled:
+        if self._config.peers and not self.replica.machine.auth.enabled:
             urls = (*self._config.listen_client_urls, *self._config.listen_client_http_urls)
             warn_if_unauthenticated(self._world, "client", urls, self._config.client_tls)
         # After a restart with a larger quota, a program whose first write fails might exit before any poll.
@@ -721,8 +729,8 @@ class _Member:
 
     async def _save_backend(self) -> None:
         """Wait until the backend has all applied entries, because ``tercetutl`` does not read the WAL."""
-        index = self.node.machine.applied_index
-        if self.node.removal.noticed.is_set():  # its data directory is obsolete
+        index = self.replica.machine.applied_index
+        if self.replica.removal.noticed.is_set():  # its data directory is obsolete
             return
         with self._world.clock.timeout(SAVE_SECONDS) as scope:
             await self._committer.wait_saved(index)
@@ -737,21 +745,23 @@ class _Member:
 
         This waits up to one peer timeout until another member leads. The shutdown continues in either case.
         """
-        node = self.node
+        replica = self.replica
         clock = self._world.clock
-        other_voters = [member for member in node.machine.members.voters() if member.id != node.member_id]
-        if not node.is_leader or not other_voters or node.removal.noticed.is_set():
+        other_voters = [
+            member for member in replica.machine.members.voters() if member.id != replica.member_id
+        ]
+        if not replica.is_leader or not other_voters or replica.removal.noticed.is_set():
             return
-        node.transfer_leadership(0)  # to the most up-to-date voter
+        replica.transfer_leadership(0)  # to the most up-to-date voter
         with clock.timeout(self._config.peer_timeout):
-            while not node.leader_id or node.leader_id == node.member_id:
+            while not replica.leader_id or replica.leader_id == replica.member_id:
                 await clock.sleep(TRANSFER_POLL_SECONDS)
 
     def report_work(self, report: WorkReport) -> None:
         """Report the work that spans several components."""
-        node = self.node
-        if not node.inbox.events:  # they may report the end of a transfer
-            self._snapshots.sender.report_transfers(report, node.state)
+        replica = self.replica
+        if not replica.inbox.events:  # they may report the end of a transfer
+            self._snapshots.sender.report_transfers(report, replica.state)
             if not self._loop.is_installing:
                 self._snapshots.receiver.report_received(report)
         if report.is_audit:
@@ -763,7 +773,7 @@ class _Member:
 
 
 def _create_corruption_check(
-    world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
+    world: World, config: MemberConfig, replica: Replica, peer_calls: PeerCalls
 ) -> CorruptionCheck:
     """Return the corruption check with the configured intervals. An interval of 0 turns a check off."""
     seconds = config.corrupt_check_time
@@ -771,12 +781,12 @@ def _create_corruption_check(
         seconds = 0.0  # only a member with state machines checks by default
     compaction_seconds = config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0
     return CorruptionCheck(
-        world, node, peer_calls, seconds, compaction_seconds, peer_timeout=config.peer_timeout
+        world, replica, peer_calls, seconds, compaction_seconds, peer_timeout=config.peer_timeout
     )
 
 
 def _limits(config: MemberConfig) -> Limits:
-    """Return the node's limits: those from the flags, and the overrides in ``config.limits``."""
+    """Return the replica's limits: those from the flags, and the overrides in ``config.limits``."""
     overrides = config.limits_of(Limits)
     overrides.setdefault("request_timeout", config.request_timeout)
     return Limits(

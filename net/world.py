@@ -75,7 +75,7 @@ class Connection(Protocol):
     def try_send(self, data: bytes) -> int:
         """Send without blocking and return the number of bytes sent (0 if the buffer is full).
 
-        This is the node loop's fast path. It must not be called while ``send_all`` is running.
+        This is the Raft loop's fast path. It must not be called while ``send_all`` is running.
         """
 
     async def send_all(self, data: bytes) -> None:
@@ -184,7 +184,7 @@ class DiskFile(Protocol):
     """An open file with positional reads and writes.
 
     After an ``OSError`` (EIO, ENOSPC) it is unknown what was written. After a failed sync the file must not
-    be trusted, and the node stops. ``sync`` and ``persist`` can be cancelled only on entry. A closed file
+    be trusted, and the member stops. ``sync`` and ``persist`` can be cancelled only on entry. A closed file
     raises ``OSError`` (EBADF).
     """
 
@@ -337,8 +337,8 @@ class Backend(Protocol):
     """Single-owner storage for applied state: rows in named buckets with atomic, durable commits.
 
     Keys have 1 to 480 bytes and bucket names up to 30 bytes; values are unlimited. After a failed commit the
-    backend holds either the old or the new state and must be closed (the node stops). A closed backend raises
-    ``OSError``.
+    backend holds either the old or the new state and must be closed (the member stops). A closed backend
+    raises ``OSError``.
     """
 
     async def commit(self, changes: Iterable[Change]) -> None:

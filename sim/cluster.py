@@ -41,7 +41,7 @@ from tercet.net.embed.options import MemberOptions
 from tercet.net.member import RunningMember, run_member
 from tercet.net.membership.bootstrap import BootstrapError
 from tercet.net.membership.exclusion import MemberRemoved
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.parts import MemberParts
 from tercet.net.server.services import Services
 from tercet.net.startup.recovery import BootstrapResult, RecoveredState
@@ -123,7 +123,7 @@ class Cluster:
         self.names = member_names(size)  # of the standalone members
         self._founders = self.names  # the others join an existing cluster
         self.states: dict[str, RaftState] = {}
-        self.nodes: dict[str, Node] = {}  # latest process, by ``SimMember.name``
+        self.replicas: dict[str, Replica] = {}  # latest process, by ``SimMember.name``
         self.members: dict[str, RunningMember] = {}  # likewise
         self.parts: dict[str, MemberParts] = {}  # likewise
         self.services: dict[str, Services] = {}  # of that process
@@ -208,10 +208,10 @@ class Cluster:
         """Return the members' names by ID. With etcd's flags, an ID is known before the first start."""
         initial = {}
         for name in self.names:
-            if name not in self.nodes and name not in self.peers:
+            if name not in self.replicas and name not in self.peers:
                 config = self.config(name)
                 initial[member_id(config.initial_advertise_peer_urls, config.initial_cluster_token)] = name
-        return initial | {node.member_id: name for name, node in self.nodes.items()}
+        return initial | {replica.member_id: name for name, replica in self.replicas.items()}
 
     def config(self, name: str) -> MemberConfig:
         """Return a member's configuration."""
@@ -311,7 +311,7 @@ class Cluster:
             and start.is_ready
             and start.member_id in voters
             and set(start.state.configuration.voters) == voters
-            and self.parts[start.name].committer.meta.index >= self.nodes[start.name].members_index
+            and self.parts[start.name].committer.meta.index >= self.replicas[start.name].members_index
             for start in starts
         )
 
@@ -470,7 +470,7 @@ class SimMember:
         self.config = config
         self.is_embedded = world.name not in cluster._initial_clusters
         self.has_stopped = False
-        self.node: Node | None = None  # once it listens
+        self.replica: Replica | None = None  # once it listens
         #: Called after each of its steps.
         self.listeners = cluster.listeners
         #: Called once it listens, which is after its first steps.
@@ -498,7 +498,7 @@ class SimMember:
     @property
     def is_ready(self) -> bool:
         """Whether it has reached ``RunningMember.ready``. Valid only for the latest start on its host."""
-        return self.node is not None and self._cluster.members[self.name].ready.is_set()
+        return self.replica is not None and self._cluster.members[self.name].ready.is_set()
 
     @property
     def is_leader(self) -> bool:
@@ -507,7 +507,7 @@ class SimMember:
     @property
     def may_delete_data(self) -> bool:
         """Whether it has stopped after its removal. A node that was joining then starts over."""
-        return self.has_stopped and self.node is not None and self.node.removal.noticed.is_set()
+        return self.has_stopped and self.replica is not None and self.replica.removal.noticed.is_set()
 
     @property
     def has_own_data(self) -> bool:
@@ -539,11 +539,11 @@ class SimMember:
         return self
 
     def started(self, value: RunningMember | None = None) -> None:
-        """Record the node and the services, and report the start to the caller of ``run_member``."""
+        """Record the replica and the services, and report the start to the caller of ``run_member``."""
         assert value is not None and isinstance(value.methods, Services)
         cluster = self._cluster
         cluster.members[self.name] = value
-        cluster.nodes[self.name] = self.node = value.node
+        cluster.replicas[self.name] = self.replica = value.replica
         cluster.parts[self.name] = value.parts
         cluster.services[self.name] = value.methods
         self.on_started(value)

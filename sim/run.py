@@ -26,7 +26,7 @@ from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.embed.in_process import LocalClient
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.world import World
 
 from .checkers.buffers import BufferChecker
@@ -98,8 +98,8 @@ class ClientContext(Protocol):
     def is_paused(self, number: int) -> bool:
         """Return whether the host of client ``number`` is paused and so cannot observe anything."""
 
-    def running_node(self, endpoint: str) -> Node | None:
-        """Return the node of the member with this client URL; None unless it runs in this process."""
+    def running_replica(self, endpoint: str) -> Replica | None:
+        """Return the replica of the member with this client URL; None unless it runs in this process."""
 
     def should_retry(self) -> bool:
         """Return whether the client should retry a call whose outcome is indeterminate."""
@@ -161,9 +161,9 @@ class _SimClientContext:
     def is_paused(self, number: int) -> bool:
         return self._sim.host(client_names(self.count)[number % self.count]).paused
 
-    def running_node(self, endpoint: str) -> Node | None:
+    def running_replica(self, endpoint: str) -> Replica | None:
         name = Cluster.host_at(endpoint)
-        return self._cluster.nodes.get(name) if self._sim.running(name) else None
+        return self._cluster.replicas.get(name) if self._sim.running(name) else None
 
     def should_retry(self) -> bool:
         if self._sim.clients_retry:
@@ -213,8 +213,8 @@ class _SimClientContext:
                 member.world,
                 running.methods,
                 member.config.advertise_client_urls,
-                has_leader=lambda: running.node.leader_id != 0,
-                is_paused=lambda: running.node.fitness.is_paused,
+                has_leader=lambda: running.replica.leader_id != 0,
+                is_paused=lambda: running.replica.fitness.is_paused,
                 request_timeout=_CALL_SECONDS,
                 login=login,
             )
@@ -347,7 +347,7 @@ class Setup(msgspec.Struct, frozen=True):
 def run_simulation(setup: Setup) -> Result:
     """Run one deterministic simulation, and check the properties of Raft at every step."""
     # The simulation needs its listeners first, so this one looks it up only when it is called.
-    changes = ChangeLog(lambda name: simulation.cluster.nodes.get(name))
+    changes = ChangeLog(lambda name: simulation.cluster.replicas.get(name))
     simulation: Simulation = Simulation(
         setup.seed,
         members=setup.nodes,
@@ -409,7 +409,7 @@ def _operating_system(sim: SimWorld) -> AbstractContextManager[None]:
 
 
 def _voter_count(cluster: Cluster) -> int:
-    return len(cluster.nodes[cluster.names[0]].machine.members.voters())
+    return len(cluster.replicas[cluster.names[0]].machine.members.voters())
 
 
 def _logs(cluster: Cluster) -> dict[str, list[LogLine]]:
@@ -451,12 +451,12 @@ class _Run:
     def _allow_compaction_by_size(self, name: str, *_step: object) -> None:
         """Record that a member may compact its history, if it does so by size and is short of space."""
         member = self.cluster.registered[name]
-        if member.node is None or not member.config.compacts_near_quota:
+        if member.replica is None or not member.config.compacts_near_quota:
             return
         _, bytes_in_use = self.cluster.parts[name].database_size()
         quota = self.cluster.services[name].quota
         is_short_of_space = 0 < quota.limit < 2 * bytes_in_use or quota.has_alarm()
-        revision = member.node.machine.revision
+        revision = member.replica.machine.revision
         is_new = not self._size_compactions or revision > self._size_compactions[-1][1]
         if is_short_of_space and is_new:
             self._size_compactions.append((self.sim.engine.now, revision))

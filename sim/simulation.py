@@ -202,7 +202,7 @@ class Simulation:
         # The faults of a workload's own proxy have fired too, but are not in ``KINDS``.
         scheduled = self.nemesis.fired.keys() & KINDS.keys()
         destructive = [kind for kind in scheduled if Trait.DESTRUCTIVE in KINDS[kind].traits]
-        members = {*self.cluster.names, *self.cluster.nodes}
+        members = {*self.cluster.names, *self.cluster.replicas}
         return [
             event.fault
             for event in self.timeline.events

@@ -1,7 +1,7 @@
 """Raft as a pure function: ``step(state, event) -> Transition(state, effects)``.
 
 Entries are opaque bytes here. Their meaning belongs in ``core.machine``, and the loop that performs the
-effects in ``net.node``.
+effects in ``net.replica``.
 """
 
 from .initial_state import restart

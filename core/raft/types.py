@@ -179,7 +179,7 @@ class HeartbeatRequest(_Message, frozen=True, array_like=True, tag="HeartbeatReq
     session: Natural = 0  # as in ``AppendRequest``; the session that acknowledged ``leader_commit``
     lost: bool = False  # the receiver reported missing an entry that it acknowledged in this session
     commit_term: Natural = 0  # the term of the entry at ``leader_commit``
-    quorum_delay_ms: Natural = 0  # only the drivers set and read it (``net.node.fitness``)
+    quorum_delay_ms: Natural = 0  # only the drivers set and read it (``net.replica.fitness``)
 
 
 class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply", kw_only=True):
@@ -188,7 +188,7 @@ class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply
     session: Natural = 0  # echoed from that heartbeat
     promise_ms: Natural = 0  # for how long the sender will not vote (``leader_lease``); 0: no promise
     is_paused: bool = False  # set by the driver while it cannot accept entries: send none, and no snapshot
-    delay_ms: Natural = 0  # only the drivers set and read it (``net.node.fitness``)
+    delay_ms: Natural = 0  # only the drivers set and read it (``net.replica.fitness``)
 
 
 class ProposeRequest(_Message, frozen=True, array_like=True, tag="ProposeRequest", kw_only=True):

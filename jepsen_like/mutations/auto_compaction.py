@@ -15,7 +15,7 @@ _raise_cancelled = Watch._raise_cancelled
 
 
 async def _compact_to_the_newest(self: Compactor, revision: int) -> bool:
-    return await _compact(self, self._node.machine.revision)
+    return await _compact(self, self._replica.machine.revision)
 
 
 def _auto_compaction_ignores_retention() -> AbstractContextManager[None]:

@@ -31,7 +31,7 @@ _seconds_until_sweep = LeaseExpirer._seconds_until_sweep
 
 async def _renew_after_applying(self: LeaseExpirer, lease_ids: Sequence[int]) -> list[int | None]:
     self._require_leader()
-    await self._confirm_still_leader(self._node.requests.read_index)
+    await self._confirm_still_leader(self._replica.requests.read_index)
     now = self._clock.monotonic()
     return [self._restart_ttl(lease_id, now, now) for lease_id in lease_ids]
 
@@ -39,7 +39,7 @@ async def _renew_after_applying(self: LeaseExpirer, lease_ids: Sequence[int]) ->
 def _expire_or_drop(self: LeaseExpirer) -> None:
     self._restart_renewing()
     for lease_id in self._deadlines.due(self._clock.monotonic(), lease_expiry._EXPIRED_PER_SWEEP):
-        if lease_id not in self._node.machine.lessor:
+        if lease_id not in self._replica.machine.lessor:
             self._deadlines.drop(lease_id)
         elif lease_id not in self._expiring:
             self._propose_expiry(lease_id)

@@ -7,8 +7,8 @@ from functools import partial
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.node.read_index import ReadIndexQueue
 from tercet.net.peers.snapshot_receive import SnapshotReceiver, _Partial
+from tercet.net.replica.read_index import ReadIndexQueue
 from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watcher import Watcher
 

@@ -41,7 +41,7 @@ def _expire_in_any_term(self: LeaseCommands, payload: bytes) -> Handled:
 
 
 def _never_step_down(self: LeaseExpirer) -> None:
-    if self._node.is_leader or not self._tracked_term:
+    if self._replica.is_leader or not self._tracked_term:
         _follow_role(self)
 
 

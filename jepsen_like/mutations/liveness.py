@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.pending import PendingProposals
-from tercet.net.node.read_index import Done
-from tercet.net.node.requests import Requests
+from tercet.net.replica.pending import PendingProposals
+from tercet.net.replica.read_index import Done
+from tercet.net.replica.requests import Requests
 from tercet.net.server.services.watch import WatchService
 from tercet.net.server.services.watcher import Watcher
 

@@ -14,10 +14,10 @@ from unittest.mock import patch
 from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Message, ReadState
-from tercet.net.node.backlog import Backlog
-from tercet.net.node.fitness import Fitness
-from tercet.net.node.read_index import ReadIndexQueue
 from tercet.net.peers import transport
+from tercet.net.replica.backlog import Backlog
+from tercet.net.replica.fitness import Fitness
+from tercet.net.replica.read_index import ReadIndexQueue
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.defrag_turns import DefragTurns
 from tercet.net.storage.disk_space import SpaceMonitor

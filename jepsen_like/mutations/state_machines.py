@@ -14,7 +14,7 @@ from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.state_machines import NamedSubscription, Subscription
-from tercet.net.node.requests import Requests
+from tercet.net.replica.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
@@ -48,7 +48,7 @@ def _respond_when_proposed(self: Requests, kind: int, payload: bytes, done: Call
     if isinstance(done, partial) and isinstance(leader := getattr(done.func, "__self__", None), Leader):
         # The entry no longer counts as in flight, so the leader would evaluate it again in an endless loop.
         vars(leader)["_is_outdated"] = lambda: False
-        done(ApplyResult(0, 0, self._node.machine.revision))
+        done(ApplyResult(0, 0, self._replica.machine.revision))
         done = _ignore
     _propose(self, kind, payload, done)
 

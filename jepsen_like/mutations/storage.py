@@ -16,10 +16,10 @@ from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted, SnapshotMeta
 from tercet.core.wal import Tail
 from tercet.net.common import directories
-from tercet.net.node.loop import RaftLoop
-from tercet.net.node.node import Node
-from tercet.net.node.startup_gate import StartupGate
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
+from tercet.net.replica.loop import RaftLoop
+from tercet.net.replica.replica import Replica
+from tercet.net.replica.startup_gate import StartupGate
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, BackendView, Change, Probe
@@ -36,8 +36,8 @@ _begin = SnapshotReceiver._start_or_resume
 def _report_persisted_early(self: RaftLoop, effects: Effects) -> None:
     _gather(self, effects)
     entries = effects.entries
-    if entries and len(self._node.state.configuration.members) == 1:
-        self._inbox.post(Persisted(entries[-1].index, entries[-1].term, self._node.state.current_term))
+    if entries and len(self._replica.state.configuration.members) == 1:
+        self._inbox.post(Persisted(entries[-1].index, entries[-1].term, self._replica.state.current_term))
 
 
 def _single_node_skips_fsync() -> AbstractContextManager[None]:
@@ -61,9 +61,9 @@ class _TwoCommits:
         await self._backend.commit([row for row in rows if row[0] != META_BUCKET])
 
 
-def _attach_with_two_commits(self: Committer, node: Node) -> None:
+def _attach_with_two_commits(self: Committer, replica: Replica) -> None:
     self.backend = _TwoCommits(self.backend, self._world.probe)
-    _attach(self, node)
+    _attach(self, replica)
 
 
 def _applied_index_not_atomic() -> AbstractContextManager[None]:

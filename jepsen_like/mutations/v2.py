@@ -21,7 +21,7 @@ def _ignore_refreshes(self: V2Expiry, events: Sequence[Event], old: bool) -> Non
     _follow(self, [event for event in events if not event.silent], old)
     for event in events:
         if event.silent and event.node.key in self._tracked:
-            self._tracked[event.node.key] = self._node.machine.v2.tree.expirations.get(event.node.key, 0)
+            self._tracked[event.node.key] = self._replica.machine.v2.tree.expirations.get(event.node.key, 0)
 
 
 def _v2_refresh_keeps_deadline() -> AbstractContextManager[None]:

@@ -50,7 +50,7 @@ class RealClientContext:
         """Return False: real clients are never paused."""
         return False
 
-    def running_node(self, endpoint: str) -> None:
+    def running_replica(self, endpoint: str) -> None:
         """Return None: real members run in other processes."""
 
     async def run_embedded(self, program: object, login: tuple[str, str]) -> None:

@@ -221,7 +221,7 @@ class Members:
         self._retained_entries = retained
         self.names = self._processes.names
         self.states: dict[str, MemberStatus] = {}
-        self.nodes: dict[str, int] = {}  # the process ID of each member that has responded
+        self.replicas: dict[str, int] = {}  # the process ID of each member that has responded
         self.version = ""  # as reported by the members
         self.upgrading = False  # only simulated members can be upgraded
         #: ``MemberConfig`` fields that apply to one member from its next start.
@@ -364,5 +364,5 @@ class Members:
             is_leader = status.leader == status.header.member_id
             leader_term = status.raft_term if is_leader else 0
             self.states[name] = MemberStatus(status.raft_applied_index, leader_term, trio.current_time())
-            self.nodes[name] = self._processes.pid(name)
+            self.replicas[name] = self._processes.pid(name)
             await trio.sleep(_STATUS_SECONDS)

@@ -15,9 +15,9 @@ from tercet.core.apply_version import describe, encode_activation
 from tercet.core.command import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
-from tercet.net.node.node import Node
-from tercet.net.node.peer_calls import PeerCalls
-from tercet.net.node.reports import INTERNALS, gather_reports
+from tercet.net.replica.peer_calls import PeerCalls
+from tercet.net.replica.replica import Replica
+from tercet.net.replica.reports import INTERNALS, gather_reports
 
 from ..world import World
 
@@ -36,20 +36,20 @@ class ApplyVersionMonitor:
 
     OPTIONAL_TASKS = ("run",)
 
-    def __init__(self, world: World, node: Node, peer_calls: PeerCalls, limit: int = 0) -> None:
+    def __init__(self, world: World, replica: Replica, peer_calls: PeerCalls, limit: int = 0) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._peer_calls = peer_calls
         self._own_versions = supported_up_to(limit)
         self._logged_blockers: list[str] = []
 
     async def run(self) -> None:
         """Run until the newest version that this build supports is active."""
-        node = self._node
+        replica = self._replica
         supported = apply_version.SUPPORTED
         logged_version = 0
         while True:
-            active = node.machine.apply_version.active
+            active = replica.machine.apply_version.active
             if active != logged_version:
                 logged_version = active
                 self._world.probe.log(
@@ -57,7 +57,7 @@ class ApplyVersionMonitor:
                 )
             if active == supported[-1]:
                 return
-            if node.is_leader and active < self._own_versions[-1]:
+            if replica.is_leader and active < self._own_versions[-1]:
                 has_activated = await self._activate(active)
                 if not has_activated:
                     await self._world.clock.sleep(RETRY_SECONDS)
@@ -65,18 +65,18 @@ class ApplyVersionMonitor:
 
     async def _activate(self, active: int) -> bool:
         """Poll the members and propose the newest common version; return whether that entry was applied."""
-        peers = self._node.peer_ids()
-        timeout = self._node.limits.request_timeout  # a learner may be farther away than any voter
+        peers = self._replica.peer_ids()
+        timeout = self._replica.limits.request_timeout  # a learner may be farther away than any voter
         reports = await gather_reports(self._peer_calls, peers, INTERNALS, timeout)
         announced = {peer: _versions_in(reports.get(peer)) for peer in peers}
-        announced[self._node.member_id] = self._own_versions
+        announced[self._replica.member_id] = self._own_versions
         newest = _newest_common(self._own_versions, announced)
         if newest is None or newest <= active:
             self._log_blockers(announced, active)
             return False
         try:
             payload = encode_activation(newest, tuple(sorted(announced)))
-            await self._node.requests.propose_and_wait(Command.APPLY_VERSION, payload)
+            await self._replica.requests.propose_and_wait(Command.APPLY_VERSION, payload)
         except RpcError as error:
             self._world.probe.log("warn", "failed to raise the apply version", error=error.message)
             return False

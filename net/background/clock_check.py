@@ -10,9 +10,9 @@ from typing import Final
 
 import trio
 
-from tercet.net.node.node import Node
-from tercet.net.node.peer_calls import PeerCalls
-from tercet.net.node.reports import INTERNALS, gather_reports
+from tercet.net.replica.peer_calls import PeerCalls
+from tercet.net.replica.replica import Replica
+from tercet.net.replica.reports import INTERNALS, gather_reports
 
 from ..world import World
 
@@ -27,9 +27,9 @@ class ClockCheck:
         seconds: The polling interval, which also limits the rate of the warnings.
     """
 
-    def __init__(self, world: World, node: Node, peer_calls: PeerCalls, seconds: float) -> None:
+    def __init__(self, world: World, replica: Replica, peer_calls: PeerCalls, seconds: float) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._peer_calls = peer_calls
         self._seconds = seconds
 
@@ -37,18 +37,18 @@ class ClockCheck:
         """Compare the clocks periodically until cancelled."""
         while True:
             await self._world.clock.sleep(self._seconds)
-            if not self._node.is_leader:
+            if not self._replica.is_leader:
                 continue
             async with trio.open_nursery() as nursery:
                 # Each peer is polled separately, so that a slow one does not hide the drift of another.
-                for peer in self._node.peer_ids():
+                for peer in self._replica.peer_ids():
                     nursery.start_soon(self._compare, peer)
 
     async def _compare(self, member_id: int) -> None:
         """Read a member's wall clock, and warn if it is too far from any time during the call."""
         clock = self._world.clock
         sent_at = clock.wall()
-        timeout = self._node.limits.peer_timeout
+        timeout = self._replica.limits.peer_timeout
         report = (await gather_reports(self._peer_calls, [member_id], INTERNALS, timeout)).get(member_id)
         if report is None or not report.internals.wall_time_ns:
             return  # the transport logs an unreachable member

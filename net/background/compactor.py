@@ -29,7 +29,7 @@ from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from ..common.wakeup import Waker
 from ..world import World
@@ -55,9 +55,9 @@ class Compactor:
 
     OPTIONAL_TASKS = ("run_near_quota",)
 
-    def __init__(self, world: World, node: Node, data_dir: str, mode: str, retention: float) -> None:
+    def __init__(self, world: World, replica: Replica, data_dir: str, mode: str, retention: float) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._path = posixpath.join(data_dir, "member", "revision-samples")
         self._mode = mode
         self._retention = retention
@@ -82,9 +82,9 @@ class Compactor:
         Every member samples its revision whenever its size has grown by 1/16 of the quota, and the leader
         compacts to the sample before the latest. So large live data alone causes no further compactions.
         """
-        node = self._node
+        replica = self._replica
         # The history from before this start counts as expired, or frequent restarts would let it grow.
-        expired_revision = sampled_revision = node.machine.revision
+        expired_revision = sampled_revision = replica.machine.revision
         lowest_size = bytes_in_use()  # since the latest sample
         while True:
             await self._size_changed.sleep()
@@ -92,23 +92,29 @@ class Compactor:
             lowest_size = min(lowest_size, size)
             if size - lowest_size >= quota_bytes / _GROWTH_DIVISOR:
                 expired_revision = sampled_revision
-                sampled_revision = node.machine.revision
+                sampled_revision = replica.machine.revision
                 lowest_size = size
-            if node.is_leader and size > quota_bytes / 2 and expired_revision > node.machine.store.compacted:
+            if (
+                replica.is_leader
+                and size > quota_bytes / 2
+                and expired_revision > replica.machine.store.compacted
+            ):
                 await self.compact(expired_revision)
 
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
-        samples = _Samples(self._world, self._node, self._path, step=_REVISION_INTERVAL_SECONDS, period=0.0)
+        samples = _Samples(
+            self._world, self._replica, self._path, step=_REVISION_INTERVAL_SECONDS, period=0.0
+        )
         await samples.load()
         compacted_revision = 0
         while True:
             is_due = await samples.advance()  # the samples only serve as a timer that survives restarts
             if not is_due:
                 continue
-            revision = self._node.machine.revision - int(self._retention)
+            revision = self._replica.machine.revision - int(self._retention)
             has_new_history = revision > 0 and revision != compacted_revision
-            if not has_new_history or not self._node.is_leader:
+            if not has_new_history or not self._replica.is_leader:
                 continue
             is_compacted = await self.compact(revision)
             if is_compacted:
@@ -119,7 +125,7 @@ class Compactor:
         clock = self._world.clock
         interval = min(self._retention, _INTERVAL_MAX)
         step = interval / _SAMPLES_PER_INTERVAL
-        samples = _Samples(self._world, self._node, self._path, step=step, period=self._retention)
+        samples = _Samples(self._world, self._replica, self._path, step=step, period=self._retention)
         await samples.load()
         next_compaction_at = -inf
         compacted_revision = 0
@@ -128,7 +134,7 @@ class Compactor:
             revision = samples.expired_revision()
             if not revision or revision == compacted_revision:  # no further history has expired
                 continue
-            if not self._node.is_leader or clock.monotonic() < next_compaction_at:
+            if not self._replica.is_leader or clock.monotonic() < next_compaction_at:
                 continue
             is_compacted = await self.compact(revision)
             if is_compacted:
@@ -141,7 +147,7 @@ class Compactor:
         log = self._world.probe.log
         request = rpc.CompactionRequest(revision=revision).SerializeToString()
         try:
-            await self._node.requests.propose_and_wait(Command.COMPACTION, request)
+            await self._replica.requests.propose_and_wait(Command.COMPACTION, request)
         except RpcError as error:
             was_already_compacted = error.message == rpc_errors.COMPACTED.message
             if not was_already_compacted:
@@ -166,9 +172,9 @@ class _Samples:
         period: The age in seconds at which a sample expires. Only the newest expired sample is kept.
     """
 
-    def __init__(self, world: World, node: Node, path: str, *, step: float, period: float) -> None:
+    def __init__(self, world: World, replica: Replica, path: str, *, step: float, period: float) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._path = path
         self._step_seconds = step
         self._period_seconds = period
@@ -184,7 +190,7 @@ class _Samples:
             self._world.probe.log("warn", "failed to read the timer of auto compaction", error=str(error))
             stored = []
         now = self._world.clock.monotonic()
-        current = self._node.machine.revision
+        current = self._replica.machine.revision
         # After --force-new-cluster, a stored revision may have been discarded, and would be assigned again.
         self._samples.extend(_Sample(now - age, min(revision, current)) for age, revision in stored)
         if not self._samples:
@@ -204,7 +210,7 @@ class _Samples:
         is_sample_due = seconds_until_sample <= sleep_seconds_max
         await clock.sleep(min(seconds_until_sample, sleep_seconds_max))
         now = clock.monotonic()
-        machine = self._node.machine
+        machine = self._replica.machine
         if is_sample_due:
             self._samples.append(_Sample(now, machine.revision))
         self._drop_superseded(now)

@@ -30,11 +30,11 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.state_hash import Capture, ComponentHash, hash_capture
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node
-from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.peer_calls import PeerCalls
+from tercet.net.replica.replica import Replica
 
-from ..node.cooperative import restarting
+from ..replica.cooperative import restarting
 from ..world import World
 
 T = TypeVar("T")
@@ -105,7 +105,7 @@ class CorruptionCheck:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         peer_calls: PeerCalls,
         seconds: float | None,
         compaction_seconds: float = 0.0,
@@ -114,7 +114,7 @@ class CorruptionCheck:
     ) -> None:
         """Register the peer calls, which a member serves even if its own checks are turned off."""
         self._world = world
-        self._node = node
+        self._replica = replica
         self._peer_calls = peer_calls
         self._interval_seconds = seconds
         self._compaction_seconds = compaction_seconds
@@ -161,8 +161,8 @@ class CorruptionCheck:
 
     def _count_disconnected(self, voters: Iterable[int]) -> int:
         """Return the number of other voters to which this member has no connection."""
-        node = self._node
-        return sum(voter != node.member_id and node.connected_since(voter) is None for voter in voters)
+        replica = self._replica
+        return sum(voter != replica.member_id and replica.connected_since(voter) is None for voter in voters)
 
     async def _compare_keys_at_start(self, voters: list[int], deadline: float) -> _Comparison:
         """Collect the hashes of the keys. Repeat until ``deadline`` while a missing voter could decide."""
@@ -178,7 +178,7 @@ class CorruptionCheck:
 
     async def _comparable_hashes(self, local: _KeysHash, revision: int) -> dict[int, int]:
         """Return by member ID the ``local`` hash at ``revision``, and those of equally compacted peers."""
-        hashes = {self._node.member_id: local.hash}
+        hashes = {self._replica.member_id: local.hash}
         for member_id, remote in await self._query_peers(_KEYS_METHOD, revision, _KeysHash):
             if remote.compacted == local.compacted:
                 hashes[member_id] = remote.hash
@@ -186,7 +186,7 @@ class CorruptionCheck:
 
     def _stop_if_corrupt(self, comparisons: Iterable[_Comparison]) -> None:
         """Raise ``InconsistentData`` if this member differs from the majority in any comparison."""
-        member_id = self._node.member_id
+        member_id = self._replica.member_id
         for comparison in comparisons:
             minority = dissenters(comparison.hashes, self._voters())
             if minority and member_id in minority:
@@ -202,14 +202,14 @@ class CorruptionCheck:
             nursery.start_soon(self._expire_captures)
             nursery.start_soon(self._repeat, self._start_interval, self.check, self.check_state)
             nursery.start_soon(self._repeat, lambda: self._compaction_seconds, self.check_compaction)
-            has_restarted = self._node.machine.applied_index > 0
+            has_restarted = self._replica.machine.applied_index > 0
             # The default includes one check after a restart. This member runs it even if it is a follower.
             if self._interval_seconds is None and has_restarted:
                 await self._check_state_after_restart()
 
     async def _check_state_after_restart(self) -> None:
         """Wait for a leader, because the check needs a log entry, and then run it once."""
-        while not self._node.leader_id:
+        while not self._replica.leader_id:
             await self._world.clock.sleep(self._peer_timeout)
         await self._run_and_log_failure(self.check_state)
 
@@ -226,7 +226,7 @@ class CorruptionCheck:
         while (seconds := interval()) > 0:
             await self._world.clock.sleep(seconds)
             for check in checks:
-                if self._node.is_leader:
+                if self._replica.is_leader:
                     await self._run_and_log_failure(check)
 
     async def _run_and_log_failure(self, check: Callable[[], Awaitable[None]]) -> None:
@@ -238,9 +238,9 @@ class CorruptionCheck:
     async def _expire_captures(self) -> None:
         """Release captures that are never requested, for example because their proposer crashed."""
         while True:
-            applied_before_sleep = self._node.machine.applied_index
+            applied_before_sleep = self._replica.machine.applied_index
             await self._world.clock.sleep(_KEY_HASH_SECONDS + self._catch_up_seconds)
-            pending = self._node.machine.captures.pending
+            pending = self._replica.machine.captures.pending
             expired = [index for index in pending if index <= applied_before_sleep]
             for index in expired:
                 del pending[index]
@@ -251,23 +251,23 @@ class CorruptionCheck:
         Raises:
             RpcError: There is no quorum. The alarm may or may not have been raised.
         """
-        node = self._node
+        replica = self._replica
         before = await self._hash_keys(_NEWEST)
         responses = await self._query_peers(_KEYS_METHOD, before.revision, _KeysHash)
         # Catch up, so that no correct peer can have reported a later revision than ``after`` has.
-        await wait_for(node.requests.read_index)
+        await wait_for(replica.requests.read_index)
         after = await self._hash_keys(_NEWEST)
         position = f"revision {before.revision}"
         is_same_history = before.revision == after.revision and before.compacted == after.compacted
         disagrees_with_itself = is_same_history and before.hash != after.hash
         if disagrees_with_itself:
             self._world.probe.log(
-                "error", "found hash mismatch", component=_KEYS, at=position, members=f"{node.member_id:x}",
-                hashes=f"first {before.hash}, then {after.hash}",
+                "error", "found hash mismatch", component=_KEYS, at=position,
+                members=f"{replica.member_id:x}", hashes=f"first {before.hash}, then {after.hash}",
             )  # fmt: skip
-            await self._raise_alarm(node.member_id)
+            await self._raise_alarm(replica.member_id)
             return
-        hashes: dict[int, int] = {node.member_id: before.hash}
+        hashes: dict[int, int] = {replica.member_id: before.hash}
         for member_id, remote in responses:
             is_ahead_of_leader = remote.revision > after.revision or remote.compacted > after.compacted
             if is_ahead_of_leader:
@@ -285,8 +285,8 @@ class CorruptionCheck:
 
         Raises alarms and errors as ``check`` does.
         """
-        node = self._node
-        compacted = node.machine.store.compacted
+        replica = self._replica
+        compacted = replica.machine.store.compacted
         if compacted <= self._verified_compaction:
             return
         local = await self._hash_keys(compacted)
@@ -294,7 +294,7 @@ class CorruptionCheck:
         await self._report([_Comparison(_KEYS, f"compacted revision {compacted}", hashes)])
         are_all_equal = len(set(hashes.values())) == 1
         has_all_voters = hashes.keys() >= set(self._voters())
-        if are_all_equal and has_all_voters and node.machine.store.compacted == compacted:
+        if are_all_equal and has_all_voters and replica.machine.store.compacted == compacted:
             self._verified_compaction = compacted
         self._world.probe.log(
             "info", "finished compaction hash check", revision=compacted, number_of_members=len(hashes)
@@ -302,8 +302,8 @@ class CorruptionCheck:
 
     async def _compare_state(self) -> list[_Comparison]:
         """Capture the state on all members and return their hashes, grouped by component and layout."""
-        node = self._node
-        outcome = await node.requests.propose_and_wait(Command.CAPTURE_STATE, b"")
+        replica = self._replica
+        outcome = await replica.requests.propose_and_wait(Command.CAPTURE_STATE, b"")
         # The result of the entry is its own log index, which identifies the capture on every member.
         index = int.from_bytes(b"".join((outcome.body, *outcome.parts)), "big")
         responses: list[tuple[int, _StateHashes]] = []
@@ -315,7 +315,7 @@ class CorruptionCheck:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(query_peers)
             local_hashes = await self._run_hashing(hash_capture(capture))
-            responses.append((node.member_id, local_hashes))
+            responses.append((replica.member_id, local_hashes))
         self._world.probe.log("debug", "compared state hashes", index=index, number_of_members=len(responses))
         return _group_by_component(responses, index)
 
@@ -349,18 +349,18 @@ class CorruptionCheck:
         return member_ids
 
     def _voters(self) -> list[int]:
-        return [voter.id for voter in self._node.machine.members.voters()]
+        return [voter.id for voter in self._replica.machine.members.voters()]
 
     async def _raise_alarm(self, member_id: int) -> None:
-        if Alarm(member_id, rpc.CORRUPT) in self._node.machine.alarms:
+        if Alarm(member_id, rpc.CORRUPT) in self._replica.machine.alarms:
             return
         alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc.CORRUPT)
-        await self._node.requests.propose_and_wait(Command.ALARM, alarm.SerializeToString())
+        await self._replica.requests.propose_and_wait(Command.ALARM, alarm.SerializeToString())
 
     async def _hash_keys(self, revision: int) -> _KeysHash:
         """Hash the keys up to a revision (0: the newest). Raises ``RpcError`` if it is not available."""
-        node = self._node
-        steps = restarting(lambda: node.machine, lambda machine: _hash_history(machine, revision))
+        replica = self._replica
+        steps = restarting(lambda: replica.machine, lambda machine: _hash_history(machine, revision))
         return await self._run_hashing(steps)
 
     async def _run_hashing(self, steps: Steps[T]) -> T:
@@ -375,7 +375,7 @@ class CorruptionCheck:
 
         Raises ``RpcError`` if the member lags, or skipped the entry because of a snapshot or restart.
         """
-        capture = self._node.machine.captures.pending.pop(index, None)
+        capture = self._replica.machine.captures.pending.pop(index, None)
         if capture is None:
             raise RpcError(Status.UNAVAILABLE, f"etcdserver: the state at index {index} is not available")
         return capture
@@ -391,7 +391,7 @@ class CorruptionCheck:
         index = _decode_request(payload)
         clock = self._world.clock
         with clock.timeout(self._catch_up_seconds):
-            while self._node.machine.applied_index < index:
+            while self._replica.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)
         hashes = await self._world.budget.run(hash_capture(self._take_capture(index)))
         return msgspec.msgpack.encode(hashes)
@@ -413,14 +413,14 @@ class CorruptionCheck:
                 responses[member_id] = msgspec.msgpack.decode(response, type=response_type)
             except (RpcError, msgspec.MsgspecError) as error:
                 # A call without a connection fails with "no leader", even on the leader.
-                cause = "not connected" if self._node.connected_since(member_id) is None else str(error)
+                cause = "not connected" if self._replica.connected_since(member_id) is None else str(error)
                 self._world.probe.log(
                     "warn", "failed to get hash from a peer", member=f"{member_id:x}", error=cause
                 )
 
         async with trio.open_nursery() as nursery:
-            for member in self._node.machine.members.all():
-                if member.id != self._node.member_id:
+            for member in self._replica.machine.members.all():
+                if member.id != self._replica.member_id:
                     nursery.start_soon(query, member.id)
         return sorted(responses.items())
 

@@ -41,8 +41,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.work import DEADLINE_SECONDS, Wait, WorkReport
-from tercet.net.node.node import Node
-from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.replica.peer_calls import PeerCalls
+from tercet.net.replica.replica import Replica
 
 from ..world import World
 
@@ -81,7 +81,7 @@ class LeaseExpirer:
     def __init__(
         self,
         world: World,
-        member: Node,
+        member: Replica,
         peer_calls: PeerCalls,
         *,
         election_timeout: float,
@@ -89,7 +89,7 @@ class LeaseExpirer:
     ) -> None:
         """Register the leader's peer calls, and follow this member's changes of role from now on."""
         self._clock = world.clock
-        self._node = member
+        self._replica = member
         self._grace_seconds = election_timeout
         self._checkpoint_interval = checkpoint_interval
         self._deadlines = Deadlines[int]()
@@ -164,7 +164,7 @@ class LeaseExpirer:
         with self._prevent_expiry([lease_id]) as arrived:
             if self._has_checkpoint(lease_id):  # the next leader must not resume from a stale checkpoint
                 await self._clear_checkpoint(lease_id)
-            await self._confirm_still_leader(self._node.requests.read_index)
+            await self._confirm_still_leader(self._replica.requests.read_index)
             ttl = self._restart_ttl(lease_id, arrived, self._clock.monotonic())
         if ttl is not None:
             return ttl
@@ -181,9 +181,9 @@ class LeaseExpirer:
         """
         self._require_leader()
         with self._prevent_expiry(lease_ids) as arrived:
-            await self._confirm_still_leader(self._node.requests.confirm_leadership)
+            await self._confirm_still_leader(self._replica.requests.confirm_leadership)
             now = self._clock.monotonic()
-            if self._node.applied_index >= self._node.commit_index:
+            if self._replica.applied_index >= self._replica.commit_index:
                 return [self._restart_ttl(lease_id, arrived, now) for lease_id in lease_ids]
             # A faster member may already have acknowledged a grant or a revocation that is unapplied here.
             ending_leases = self._unapplied_endings()
@@ -214,7 +214,7 @@ class LeaseExpirer:
         A deadline is never moved to an earlier time, so a lease keeps its grace period.
         """
         now = self._clock.monotonic()
-        lessor = self._node.machine.lessor
+        lessor = self._replica.machine.lessor
         for lease_id in lease_ids:
             lease = lessor.get(lease_id)
             deadline = self._ensure_deadline(lease_id)
@@ -237,13 +237,13 @@ class LeaseExpirer:
 
         The result is kept between calls, so that each entry is read only once.
         """
-        applied = self._node.applied_index
-        committed = self._node.commit_index
+        applied = self._replica.applied_index
+        committed = self._replica.commit_index
         self._ending_indexes = {
             lease_id: index for lease_id, index in self._ending_indexes.items() if index > applied
         }
         first_unread_index = max(applied, self._scanned_index) + 1
-        for entry in self._node.state.log.entries(first_unread_index, committed):
+        for entry in self._replica.state.log.entries(first_unread_index, committed):
             lease_id = _ended_lease(entry)
             if lease_id:
                 self._ending_indexes[lease_id] = entry.index
@@ -257,7 +257,7 @@ class LeaseExpirer:
             The TTL in seconds, or 0 if the lease does not exist. None if the renewal cannot be acknowledged:
             the lease was overdue, or it has a checkpoint, from which the next leader would resume.
         """
-        lease = self._node.machine.lessor.get(lease_id)
+        lease = self._replica.machine.lessor.get(lease_id)
         deadline = self._ensure_deadline(lease_id)
         if lease is None or deadline is None:
             return _NO_LEASE_TTL
@@ -283,7 +283,7 @@ class LeaseExpirer:
         if deadline is None:
             return None
         seconds = deadline - self._clock.monotonic()
-        lease = self._node.machine.lessor.get(lease_id)
+        lease = self._replica.machine.lessor.get(lease_id)
         if seconds <= 0 or lease is None:
             return None
         return min(int(seconds), lease.ttl)  # a grace period does not show
@@ -291,7 +291,7 @@ class LeaseExpirer:
     def ids(self) -> Steps[Iterator[int]]:
         """Return the IDs of the leases at the first step: by deadline on the leader, and otherwise by ID."""
         self._sync_deadlines()
-        leases = list(self._node.machine.lessor)
+        leases = list(self._replica.machine.lessor)
 
         def sort_key(lease: Lease) -> tuple[float, int]:
             deadline = self._ensure_deadline(lease.id)
@@ -319,7 +319,7 @@ class LeaseExpirer:
         self._sync_role()
         if not self._tracked_term:
             return False
-        lessor = self._node.machine.lessor
+        lessor = self._replica.machine.lessor
         now = self._clock.monotonic()
         for lease_id in lessor.take_removed():
             self._deadlines.drop(lease_id)
@@ -341,7 +341,7 @@ class LeaseExpirer:
         Only the leases that have become overdue during the pause, or that expire within the grace period, are
         extended.
         """
-        lessor = self._node.machine.lessor
+        lessor = self._replica.machine.lessor
         for lease_id in self._deadlines.due(now + self._grace_seconds, len(self._deadlines)):
             lease = lessor.get(lease_id)
             deadline = self._ensure_deadline(lease_id)
@@ -362,9 +362,9 @@ class LeaseExpirer:
 
     def _sync_role(self) -> None:
         """Track deadlines exactly while this member leads and has applied all entries of earlier terms."""
-        node = self._node
-        should_track = node.is_leader and node.machine.applied_term >= node.term
-        term = node.term if should_track else 0
+        replica = self._replica
+        should_track = replica.is_leader and replica.machine.applied_term >= replica.term
+        term = replica.term if should_track else 0
         if term == self._tracked_term:
             return
         self._tracked_term = term
@@ -387,7 +387,7 @@ class LeaseExpirer:
         """Set the deadlines of the leases of ``term``, and queue the older leases to get theirs in pages."""
         now = self._clock.monotonic()
         self._next_checkpoint_at = now + (self._checkpoint_interval or 0.0)
-        lessor = self._node.machine.lessor
+        lessor = self._replica.machine.lessor
         lessor.take_removed()  # discard them, because they have no deadlines
         for lease in lessor.take_granted(term):  # granted in this term, so no grace period is needed
             self._deadlines.set(lease.id, now + lease.ttl)
@@ -407,7 +407,7 @@ class LeaseExpirer:
         """
         deadline = self._deadlines.get(lease_id)
         if deadline is None and self._untracked:
-            lease = self._node.machine.lessor.get(lease_id)
+            lease = self._replica.machine.lessor.get(lease_id)
             if lease is not None:
                 deadline = self._clock.monotonic() + _ttl_after_election(lease) + self._grace_seconds
                 self._deadlines.set(lease_id, deadline)
@@ -441,7 +441,7 @@ class LeaseExpirer:
         # The entry may commit even after the proposal has timed out, so nothing may extend the lease again.
         self._deadlines.set(lease_id, -inf)
         request = internal.LeaseExpire(ID=lease_id, term=self._tracked_term)
-        self._node.requests.propose(
+        self._replica.requests.propose(
             Command.LEASE_EXPIRE,
             request.SerializeToString(),
             self._expiry_callback(lease_id, self._tracked_term),
@@ -458,7 +458,7 @@ class LeaseExpirer:
         if finished is None:
             finished = self._propose_expiry(lease_id)
         await finished.wait()
-        if lease_id in self._node.machine.lessor:
+        if lease_id in self._replica.machine.lessor:
             raise rpc_errors.NOT_LEADER.fresh()
 
     def _expiry_callback(self, lease_id: int, term: int) -> Callable[[ApplyResult | RpcError], None]:
@@ -482,7 +482,7 @@ class LeaseExpirer:
             if now < self._next_checkpoint_at:
                 return
             self._next_checkpoint_at = now + interval
-            queue.extend(self._node.machine.lessor)
+            queue.extend(self._replica.machine.lessor)
         page = queue[-_CHECKPOINTS_PER_SWEEP:]
         del queue[-_CHECKPOINTS_PER_SWEEP:]
         checkpoints: list[rpc.LeaseCheckpoint] = []
@@ -498,7 +498,7 @@ class LeaseExpirer:
 
         A lease that is overdue, or whose TTL is at most the checkpoint ``interval``, gets none.
         """
-        lease = self._node.machine.lessor.get(lease_id)  # the ID may have been revoked or reused
+        lease = self._replica.machine.lessor.get(lease_id)  # the ID may have been revoked or reused
         if lease is None:
             return None
         deadline = self._ensure_deadline(lease_id)
@@ -522,7 +522,7 @@ class LeaseExpirer:
                     self._forget_checkpoint(lease_id, proposal)
 
         payload = rpc.LeaseCheckpointRequest(checkpoints=checkpoints).SerializeToString()
-        self._node.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
+        self._replica.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
 
     def _forget_checkpoint(self, lease_id: int, proposal: object) -> None:
         """Forget a proposed checkpoint, unless the lease has had a later one."""
@@ -531,7 +531,7 @@ class LeaseExpirer:
 
     def _has_checkpoint(self, lease_id: int) -> bool:
         """Return whether a lease has a checkpoint that is applied, or that may yet commit."""
-        lease = self._node.machine.lessor.get(lease_id)
+        lease = self._replica.machine.lessor.get(lease_id)
         return lease is not None and (bool(lease.remaining) or lease_id in self._proposed_checkpoints)
 
     async def _clear_checkpoint(self, lease_id: int) -> None:
@@ -549,7 +549,7 @@ class LeaseExpirer:
         earlier_proposal = self._proposed_checkpoints.get(lease_id)
         checkpoint = rpc.LeaseCheckpoint(ID=lease_id, remaining_TTL=0)  # 0 means the full TTL
         payload = rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]).SerializeToString()
-        self._node.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
+        self._replica.requests.propose(Command.LEASE_CHECKPOINT, payload, done)
         await finished.wait()
         if errors:
             raise errors[0].fresh()
@@ -573,9 +573,9 @@ class LeaseExpirer:
         """Respond with the remaining and the granted TTL of a lease. A TTL of -1 means that it is gone."""
         request = rpc.LeaseTimeToLiveRequest.FromString(payload)
         self._require_leader()
-        await _wait_read_index(self._node.requests.read_index)
+        await _wait_read_index(self._replica.requests.read_index)
         remaining_ttl = self.remaining(request.ID)
-        lease = self._node.machine.lessor.get(request.ID)
+        lease = self._replica.machine.lessor.get(request.ID)
         if remaining_ttl is None or lease is None:
             return rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1).SerializeToString()
         return rpc.LeaseTimeToLiveResponse(
@@ -584,21 +584,21 @@ class LeaseExpirer:
 
     def report_work(self, report: WorkReport) -> None:
         """Report the next sweep, the renewals that delay it, and the expiries."""
-        node = self._node
-        if self._sweep_at < node.requests.now:
+        replica = self._replica
+        if self._sweep_at < replica.requests.now:
             report.wait(Wait(self, "leases are not checked for expiry", self._sweep_at))
         # A renewal waits for a checkpoint, a ReadIndex round and an expiry at most.
-        seconds = 3 * node.limits.request_timeout + DEADLINE_SECONDS
+        seconds = 3 * replica.limits.request_timeout + DEADLINE_SECONDS
         if self._renewing:
             report.wait(Wait(self, "a renewal holds its leases", next(iter(self._renewing)), seconds))
         if self._log_wait_starts:
             report.wait(Wait(self, "a renewal waits for the log", self._log_wait_starts[0], seconds))
-        if report.is_audit and not node.requests.pending_proposals:
+        if report.is_audit and not replica.requests.pending_proposals:
             report.counter(self, "_expiring", len(self._expiring), 0)
-        if report.expects_idle and node.is_leader:
+        if report.expects_idle and replica.is_leader:
             now = self._clock.monotonic()
             overdue = [
-                lease for lease in node.machine.lessor if (self._deadlines.get(lease.id) or now) <= now
+                lease for lease in replica.machine.lessor if (self._deadlines.get(lease.id) or now) <= now
             ]
             if overdue:
                 what = "the list of leases that are overdue or have no deadline"

@@ -23,7 +23,7 @@ from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.values import Event, Expiry
 
 from ..common.work import WorkReport
-from ..node.node import Node
+from ..replica.replica import Replica
 from ..world import World
 
 _EXPIRED_PER_ENTRY: Final = 500  # keys per entry
@@ -39,19 +39,19 @@ class V2Expiry:
 
     PENDING_WORK = ("_expiring",)
 
-    def __init__(self, world: World, node: Node) -> None:
-        """Subscribe to the node's v2 events, snapshots and changes of role."""
+    def __init__(self, world: World, replica: Replica) -> None:
+        """Subscribe to the replica's v2 events, snapshots and changes of role."""
         self._clock = world.clock
-        self._node = node
+        self._replica = replica
         self._deadlines = Deadlines[str]()
         self._tracked: dict[str, int] = {}  # expiration time of each tracked key
         self._tracks_old_keys = False  # whether keys that existed at startup are tracked
         self._expiring: dict[str, None] = {}  # the keys with an expiry in flight
         self._has_last_expiry_failed = False  # if so, the next one is delayed
         self._check_now = trio.Event()
-        node.subscribe_v2(self._on_events)
-        node.on_installed.append(lambda _: self._track_by_wall_clock())
-        node.on_soft_state.append(lambda _: self._check_now.set())
+        replica.subscribe_v2(self._on_events)
+        replica.on_installed.append(lambda _: self._track_by_wall_clock())
+        replica.on_soft_state.append(lambda _: self._check_now.set())
 
     async def run(self) -> None:
         """Propose the expiry of overdue keys until cancelled."""
@@ -66,8 +66,8 @@ class V2Expiry:
 
     def _is_ready_leader(self) -> bool:
         """Return whether this member leads and has applied all entries of earlier terms."""
-        node = self._node
-        return node.is_leader and node.machine.applied_term >= node.term
+        replica = self._replica
+        return replica.is_leader and replica.machine.applied_term >= replica.term
 
     def _ensure_old_keys_tracked(self) -> None:
         """Start tracking the keys that existed at startup, unless that has been done."""
@@ -76,7 +76,7 @@ class V2Expiry:
 
     def _seconds_until_check(self) -> float:
         """Return how long ``run`` waits if nothing changes. Only a leader waits for the next deadline."""
-        if not self._node.is_leader:
+        if not self._replica.is_leader:
             return _IDLE_POLL_SECONDS
         if self._expiring or self._has_last_expiry_failed or not self._is_ready_leader():
             return _RETRY_SECONDS
@@ -91,7 +91,7 @@ class V2Expiry:
         self._tracks_old_keys = True
         now = self._clock.monotonic()
         wall_now = int(self._clock.wall() * SECOND)
-        for path, expiration in self._node.machine.v2.tree.expirations.items():
+        for path, expiration in self._replica.machine.v2.tree.expirations.items():
             if self._tracked.get(path) != expiration:
                 seconds_left = max(0.0, (expiration - wall_now) / SECOND)
                 self._track(path, expiration, deadline=now + seconds_left)
@@ -107,7 +107,7 @@ class V2Expiry:
 
     def _on_events(self, events: Sequence[Event], is_replayed: bool) -> None:
         """Start, restart or drop the deadlines of the keys that a batch of entries has changed."""
-        expirations = self._node.machine.v2.tree.expirations
+        expirations = self._replica.machine.v2.tree.expirations
         # A replayed write is old, so its TTL must not start now. It is tracked by the wall clock instead.
         if is_replayed or not (expirations or self._tracked):
             return
@@ -132,7 +132,7 @@ class V2Expiry:
 
         Such keys have no events of their own, so their deadlines accumulate.
         """
-        expirations = self._node.machine.v2.tree.expirations
+        expirations = self._replica.machine.v2.tree.expirations
         if len(self._tracked) <= 2 * len(expirations) + _STALE_MAX:
             return
         stale_paths = [path for path, tracked in self._tracked.items() if expirations.get(path) != tracked]
@@ -148,7 +148,7 @@ class V2Expiry:
         self._expiring.update(dict.fromkeys(paths))
         expiry = Expiry(int(self._clock.wall() * SECOND), tuple(overdue.items()))
         # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
-        self._node.requests.propose_internal(
+        self._replica.requests.propose_internal(
             Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), partial(self._on_expiry_outcome, paths)
         )
 
@@ -157,9 +157,9 @@ class V2Expiry:
 
         Keys with an expiry in flight are skipped, and keys that no longer exist are forgotten.
         """
-        expirations = self._node.machine.v2.tree.expirations
+        expirations = self._replica.machine.v2.tree.expirations
         overdue: dict[str, int] = {}
-        room_bytes = self._node.limits.max_request_bytes // 2
+        room_bytes = self._replica.limits.max_request_bytes // 2
         for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_PER_ENTRY):
             expiration = self._tracked[path]
             if expirations.get(path) != expiration:  # deleted with its directory
@@ -183,9 +183,9 @@ class V2Expiry:
 
     def report_work(self, report: WorkReport) -> None:
         """Report the keys that should have expired, or never would."""
-        if report.expects_idle and self._node.is_leader:
+        if report.expects_idle and self._replica.is_leader:
             now = self._clock.monotonic()
-            keys = self._node.machine.v2.tree.expirations
+            keys = self._replica.machine.v2.tree.expirations
             overdue = [key for key in keys if (self._deadlines.get(key) or now) <= now]
             if overdue:
                 what = "the list of v2 keys that are overdue or have no deadline"

@@ -278,8 +278,8 @@ def _log_addresses(world: World, running: RunningMember) -> None:
         "listening",
         clients=list(running.client_addresses),
         peers=list(running.peer_addresses),
-        member_id=f"{running.node.member_id:x}",
-        cluster_id=f"{running.node.cluster_id:x}",
+        member_id=f"{running.replica.member_id:x}",
+        cluster_id=f"{running.replica.cluster_id:x}",
     )
 
 

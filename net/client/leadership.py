@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 import trio
 
 if TYPE_CHECKING:
-    from ..node.node import Node
+    from ..replica.replica import Replica
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Leadership:
 class LeadershipSource:
     """Tracks the leadership of one node for any number of iterators."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Replica) -> None:
         self._node = node
         self.changed = trio.Event()
         node.on_soft_state.append(lambda _: self._notify())

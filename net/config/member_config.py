@@ -186,7 +186,7 @@ class MemberConfig:
     #: peer's send queue. 0: no limit.
     max_inflight_bytes: int = 16_777_216
     #: Overrides for limits that have no flag, keyed by field name of ``core.raft.Config``,
-    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.limits.Limits``, ``ServerLimits`` and
+    #: ``core.wire.http2.limits.Http2Limits``, ``net.replica.limits.Limits``, ``ServerLimits`` and
     #: ``SharedLimits``.
     limits: Mapping[str, int] = field(default_factory=dict)
     #: Seed for hash-derived randomness (election timeouts). Chosen randomly at startup in production.

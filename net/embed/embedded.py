@@ -206,18 +206,19 @@ async def _run(
         client = LocalClient(
             embedded.world, running.methods,
             embedded.config.advertise_client_urls or embedded.config.initial_advertise_peer_urls,
-            has_leader=lambda: running.node.leader_id != 0, is_paused=lambda: running.node.fitness.is_paused,
+            has_leader=lambda: running.replica.leader_id != 0,
+            is_paused=lambda: running.replica.fitness.is_paused,
             request_timeout=timeout, login=login,
             complete_advice=embedded.config.complete_advice, ping_application=ping_application,
         )  # fmt: skip
         with embedded.shielded():
             db = Client(client)
             async with _leaving_on_request(db, running), db:
-                attach_member(db, embedded.config.name, LeadershipSource(running.node))
+                attach_member(db, embedded.config.name, LeadershipSource(running.replica))
                 try:
                     yield db
                 except Exception as error:
-                    if running.node.is_stopping and is_client_error(error):
+                    if running.replica.is_stopping and is_client_error(error):
                         await trio.sleep_forever()  # the member's task is about to raise the real cause
                     raise
 
@@ -228,7 +229,7 @@ async def _leaving_on_request(db: Client, running: RunningMember) -> AsyncIterat
     try:
         yield
     finally:
-        if is_leaving(db) and not running.node.is_stopping:
+        if is_leaving(db) and not running.replica.is_stopping:
             with trio.CancelScope(shield=True):
                 await running.lifecycle.leave()
 

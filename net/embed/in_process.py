@@ -41,7 +41,7 @@ class LocalClient(RpcClient):
         methods: The member's gRPC handlers.
         endpoints: The URLs that name the member in errors.
         has_leader: Returns whether the member knows a leader.
-        is_paused: Returns whether the member has paused (``net.node.fitness``).
+        is_paused: Returns whether the member has paused (``net.replica.fitness``).
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.

@@ -4,7 +4,7 @@ The learner polls the voters for their commit indexes and their connections. It 
 
 - it is connected in both directions to every live voter, and to a quorum. A voter is live if the learner, or
   a voter that responds to the learner, is connected to it;
-- it is fit (``net.node.fitness``);
+- it is fit (``net.replica.fitness``);
 - it has applied all entries that were committed one election timeout ago.
 
 The period restarts whenever the learner is not healthy, a connection is replaced, a voter goes down or comes
@@ -32,10 +32,10 @@ from tercet.core.raft.proposals import change_pending
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 
-from ..node.future import wait_for
-from ..node.node import Node
-from ..node.peer_calls import PeerCalls
-from ..node.reports import ReportQuery, gather_reports
+from ..replica.future import wait_for
+from ..replica.peer_calls import PeerCalls
+from ..replica.replica import Replica
+from ..replica.reports import ReportQuery, gather_reports
 from ..world import World
 
 #: The period for which a learner must have been healthy, in election timeouts.
@@ -93,12 +93,18 @@ class AutoPromoter:
     PENDING_WORK = ("_is_promoting",)
 
     def __init__(
-        self, world: World, node: Node, peer_calls: PeerCalls, election_timeout: float, *, has_peers: bool
+        self,
+        world: World,
+        replica: Replica,
+        peer_calls: PeerCalls,
+        election_timeout: float,
+        *,
+        has_peers: bool,
     ) -> None:
         """Register the peer call with which learners request their promotion."""
         self._clock = world.clock
         self._probe = world.probe
-        self._node = node
+        self._replica = replica
         self._peer_calls = peer_calls
         self._election_timeout = election_timeout
         healthy_timeouts = JOINING_ELECTION_TIMEOUTS if has_peers else HEALTHY_ELECTION_TIMEOUTS
@@ -118,9 +124,9 @@ class AutoPromoter:
     async def become_voter(self) -> None:
         """Return once this member is a voter, and log what it waits for. A voter returns immediately."""
         started_at = self._clock.monotonic()
-        while self._node.is_learner:
+        while self._replica.is_learner:
             voters = self._voters()
-            query = ReportQuery(with_internals=True, connections_to=(self._node.member_id, *voters))
+            query = ReportQuery(with_internals=True, connections_to=(self._replica.member_id, *voters))
             reports = await gather_reports(self._peer_calls, voters, query, self._election_timeout)
             try:
                 self._record_commit_index(reports)
@@ -136,11 +142,11 @@ class AutoPromoter:
                     self._restart_healthy_period(connections)
                 elif self._clock.monotonic() - self._healthy_since >= self._required_healthy_seconds:
                     await self._request_promotion(voters)
-            if self._node.is_learner:
+            if self._replica.is_learner:
                 await self._clock.sleep(self._election_timeout / _POLLS_PER_ELECTION_TIMEOUT)
 
     def _voters(self) -> tuple[int, ...]:
-        return tuple(sorted(voter.id for voter in self._node.machine.members.voters()))
+        return tuple(sorted(voter.id for voter in self._replica.machine.members.voters()))
 
     def _check_connections(
         self, voters: tuple[int, ...], reports: dict[int, MemberReport]
@@ -154,8 +160,8 @@ class AutoPromoter:
         connections: dict[int, _Connections | None] = {}
         unconnected_voters = []
         for voter in voters:
-            to_voter = self._node.connected_since(voter)
-            from_voter = connected_since.get((voter, self._node.member_id))
+            to_voter = self._replica.connected_since(voter)
+            from_voter = connected_since.get((voter, self._replica.member_id))
             is_reached_by_voters = any((other, voter) in connected_since for other in reports)
             if to_voter is not None and from_voter is not None:
                 connections[voter] = _Connections(to_voter, from_voter)
@@ -185,15 +191,15 @@ class AutoPromoter:
 
     def _check_lag(self) -> None:
         """Raise ``_Unhealthy`` if this member is unfit, or lacks entries that are an election timeout old."""
-        if problem := self._node.fitness.problem:
+        if problem := self._replica.fitness.problem:
             raise _Unhealthy(f"this member {problem}")
         polled_at, commit_index = self._commit_samples[0]
         is_old_enough = self._clock.monotonic() - polled_at >= self._election_timeout
-        if is_old_enough and self._node.applied_index < commit_index:
+        if is_old_enough and self._replica.applied_index < commit_index:
             raise _Unhealthy(
                 f"this member is more than {self._election_timeout:g}s behind the voters; if that lasts, "
                 "check its disk and its network",
-                applied_index=self._node.applied_index,
+                applied_index=self._replica.applied_index,
                 commit_index=commit_index,
             )
 
@@ -217,16 +223,16 @@ class AutoPromoter:
         )
 
     async def _request_promotion(self, voters: tuple[int, ...]) -> None:
-        request = msgspec.msgpack.encode(_Promotion(self._node.member_id, voters))
+        request = msgspec.msgpack.encode(_Promotion(self._replica.member_id, voters))
         try:
             await self._peer_calls.call_leader(_PROMOTE_METHOD, request)
-            await wait_for(self._node.requests.read_index)  # until this member has applied its promotion
+            await wait_for(self._replica.requests.read_index)  # until this member has applied its promotion
         except RpcError as error:
             self._log_waiting(f"the request to the leader failed, and is retried: {error.message}")
 
     def _names(self, member_ids: list[int]) -> str:
         """Return the names and IDs of members for the log, such as "n1 (8e9e05c52164694d)"."""
-        names = {member.id: member.name for member in self._node.members()}
+        names = {member.id: member.name for member in self._replica.members()}
         return ", ".join(f"{names.get(member_id) or 'unnamed'} ({member_id:x})" for member_id in member_ids)
 
     def _log_waiting(self, reason: str, **fields: int) -> None:
@@ -239,7 +245,7 @@ class AutoPromoter:
     async def _promote_as_leader(self, payload: bytes) -> bytes:
         """Promote a learner, unless the voters have changed since its poll or are about to change."""
         promotion = msgspec.msgpack.decode(payload, type=_Promotion)
-        state = self._node.state
+        state = self._replica.state
         if state.leadership is None:
             raise rpc_errors.NOT_LEADER.fresh()
         # Two learners that cannot reach each other complete their periods together. The second promotion
@@ -247,7 +253,7 @@ class AutoPromoter:
         is_changing = self._is_promoting or change_pending(state, state.leadership)
         if is_changing or promotion.voters != self._voters():
             raise MEMBERSHIP_CHANGING.fresh()
-        members = self._node.machine.members
+        members = self._replica.machine.members
         learner = members.get(promotion.learner)
         if learner is None:
             raise rpc_errors.MEMBER_NOT_FOUND.fresh()

@@ -26,8 +26,8 @@ from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig
 from ..connections.dial import Dialer
 from ..connections.listeners import Listeners
-from ..node.node import Node
 from ..peers.server import serve_before_start
+from ..replica.replica import Replica
 from ..startup.identity_file import read_identity, update_identity
 from ..startup.recovery import has_log
 from ..tls.context import peer_client_tls
@@ -113,11 +113,11 @@ def check_used_flag(config: MemberConfig, member_id: int, members: Members) -> N
         )
 
 
-async def report_ignored_flag(world: World, node: Node, reason: str) -> None:
+async def report_ignored_flag(world: World, replica: Replica, reason: str) -> None:
     """Log an error once per request timeout while a member that has ignored the flag has no leader."""
     message = "this member has no quorum, and has ignored --force-new-cluster"
     while True:
-        had_leader = bool(node.leader_id)  # a single observation could fall into an ordinary election
-        await world.clock.sleep(node.limits.request_timeout)
-        if not had_leader and not node.leader_id:
+        had_leader = bool(replica.leader_id)  # a single observation could fall into an ordinary election
+        await world.clock.sleep(replica.limits.request_timeout)
+        if not had_leader and not replica.leader_id:
             world.probe.log("error", message, reason=reason, hint=LOST_QUORUM_ADVICE)

@@ -11,7 +11,7 @@ from tercet.core.members import MemberView
 
 from ..common.address import read_url
 from ..config.member_config import MemberConfig
-from ..node.node import Node
+from ..replica.replica import Replica
 from ..world import World
 
 
@@ -70,7 +70,9 @@ def contradictions(config: MemberConfig, own_id: int, members: Sequence[MemberVi
         )
 
 
-async def warn_about_settings(world: World, config: MemberConfig, node: Node, ready: trio.Event) -> None:
+async def warn_about_settings(
+    world: World, config: MemberConfig, replica: Replica, ready: trio.Event
+) -> None:
     """Log each contradiction when it first appears, also after a later membership change."""
     with world.clock.timeout(config.request_timeout):  # the settings may be why there is no quorum
         await ready.wait()
@@ -79,13 +81,13 @@ async def warn_about_settings(world: World, config: MemberConfig, node: Node, re
     reported: list[str] = []
 
     def check() -> None:
-        if node.machine.members.get(node.member_id) is None:  # it is still joining, or was removed
+        if replica.machine.members.get(replica.member_id) is None:  # it is still joining, or was removed
             return
-        problems = list(contradictions(config, node.member_id, node.members()))
+        problems = list(contradictions(config, replica.member_id, replica.members()))
         for problem in problems:
             if problem not in reported:
                 world.probe.log("warn", "the settings contradict the stored membership", hint=problem)
         reported[:] = problems
 
     check()
-    node.on_members.append(check)
+    replica.on_members.append(check)

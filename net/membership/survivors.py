@@ -30,7 +30,7 @@ from tercet.core.wire.peer import PeerProtocolError
 from ..common.address import read_url
 from ..config.member_config import MemberConfig
 from ..connections.dial import Dialer
-from ..node.incarnation_guard import new_incarnation_id
+from ..replica.incarnation_guard import new_incarnation_id
 from ..startup.identity_file import Cause, read_identity, update_identity
 from ..startup.peers_file import read_peers
 from ..startup.placeholder import has_etcd_database

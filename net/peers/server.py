@@ -57,8 +57,8 @@ from ..connections.channel import (
     read_frames,
     until_error,
 )
-from ..node.incarnation_guard import Unverified
-from ..node.node import Node
+from ..replica.incarnation_guard import Unverified
+from ..replica.replica import Replica
 from ..world import Connection, World
 from .pings import Pongs
 from .v2_stats import Traffic
@@ -107,7 +107,7 @@ class PeerServer:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         *,
         admit: Admission,
         deliver: Callable[[tuple[Message | Unverified, ...]], None],
@@ -120,12 +120,12 @@ class PeerServer:
     ) -> None:
         """Store the handlers. A connection whose optional handler is None is closed."""
         self._outgoing = outgoing
-        self._node = node
-        self._guard = node.guard
+        self._replica = replica
+        self._guard = replica.guard
         self._hello_seconds = hello_seconds
-        self._idle_seconds = IDLE_TIMEOUTS * node.limits.peer_timeout
+        self._idle_seconds = IDLE_TIMEOUTS * replica.limits.peer_timeout
         self._world = world
-        self._identity = Identity(node.cluster_id, node.member_id)
+        self._identity = Identity(replica.cluster_id, replica.member_id)
         self._admission = admit
         self._snapshot_handler = snapshot_handler
         self._inquiry_handler = inquiry_handler
@@ -242,7 +242,7 @@ class PeerServer:
         if reason:
             if hello.has_leader and hello.to == local.member_id:
                 self._guard.on_dialed_by_other_cluster()
-            return HelloReject(reason, claim=self._guard.claim, has_leader=self._node.has_leader)
+            return HelloReject(reason, claim=self._guard.claim, has_leader=self._replica.has_leader)
         if hello.to != local.member_id:
             reason = f"member ID mismatch: dialed {hello.to:x}, this is {local.member_id:x}"
             return HelloReject(reason, wrong_member=True)

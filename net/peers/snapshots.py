@@ -32,7 +32,7 @@ class _Committer(Protocol):
 
 
 class SnapshotDriver:
-    """Implements ``net.node.interfaces.Snapshots`` for one member.
+    """Implements ``net.replica.interfaces.Snapshots`` for one member.
 
     Args:
         post_event: Posts an event to the member's core.

@@ -60,7 +60,7 @@ from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..common.work import WorkReport
 from ..connections.channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..connections.dial import Dialer
-from ..node.node import Node
+from ..replica.replica import Replica
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
 from .opening import Opening
@@ -216,7 +216,7 @@ class Peers:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         peer_urls: Mapping[int, tuple[str, ...]],
         own_urls: tuple[str, ...] = (),
         dialer: Dialer | None = None,
@@ -228,17 +228,17 @@ class Peers:
         """Record the initial peers. They are dialed only once ``run`` is running."""
         self._requires_certificates = requires_certificates  # of a peer that requests a reverse connection
         self._hello_seconds = hello_seconds
-        peer_timeout = node.limits.peer_timeout
+        peer_timeout = replica.limits.peer_timeout
         self._connect_seconds = CONNECT_TIMEOUTS * peer_timeout
         self._reverse_seconds = REVERSE_TIMEOUTS * peer_timeout
         self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
         self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
         self._dialer = dialer or Dialer(world)
-        self._node = node
-        self._identity = Identity(node.cluster_id, node.member_id)
-        self._guard = node.guard
-        self._links = node.links
+        self._replica = replica
+        self._identity = Identity(replica.cluster_id, replica.member_id)
+        self._guard = replica.guard
+        self._links = replica.links
         self._own_urls = own_urls if sum(map(len, own_urls)) <= OWN_URLS_BYTES_MAX else ()
         self.peers: dict[int, Peer] = {}
         self.sent = Traffic()
@@ -456,15 +456,15 @@ class Peers:
 
     def _on_refused(self, member_id: int) -> None:
         # A leader whose own connection is still open is running, even if its port has become unreachable.
-        if member_id == self._node.leader_id and not self._incoming.is_connected(member_id):
-            self._node.inbox.post(MemberDown(member_id))
+        if member_id == self._replica.leader_id and not self._incoming.is_connected(member_id):
+            self._replica.inbox.post(MemberDown(member_id))
 
     def _has_quorum(self) -> bool:
         """Return whether this member knows a leader, or is connected to enough voters to elect one."""
-        node = self._node
-        voters = node.state.configuration.voters
-        reached = sum(voter == node.member_id or self._incoming.is_connected(voter) for voter in voters)
-        return bool(node.leader_id) or 2 * reached > len(voters)
+        replica = self._replica
+        voters = replica.state.configuration.voters
+        reached = sum(voter == replica.member_id or self._incoming.is_connected(voter) for voter in voters)
+        return bool(replica.leader_id) or 2 * reached > len(voters)
 
     async def _back_off(self, peer: Peer, backoff: Backoff, *, was_rejected: bool, **fields: str) -> None:
         """Log a failure with ``fields``, and sleep until the next attempt is due."""
@@ -503,7 +503,7 @@ class Peers:
         peer.fail_calls()
         labels = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
         self._world.probe.count("etcd_network_disconnected_peers_total", **labels)
-        self._node.inbox.post(Unreachable(peer.member_id))
+        self._replica.inbox.post(Unreachable(peer.member_id))
 
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
@@ -520,7 +520,7 @@ class Peers:
             purpose,
             reverse,
             self._guard.claim,
-            self._node.has_leader,
+            self._replica.has_leader,
         )
         return MAGIC + encode(hello)
 
@@ -544,7 +544,7 @@ class Peers:
                 if url in self._member_urls or url in peer.configured_urls:
                     self._guard.on_claim_at(url, response.claim)
             if response.removed:
-                self._node.removal.confirm()
+                self._replica.removal.confirm()
             if response.wrong_member:
                 # Another member listens at the peer's URL. If the two have swapped addresses, the peer is
                 # at that member's URL, so try the URLs of all members.

@@ -10,7 +10,7 @@ import trio
 
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.common.cluster_health import Health, assess
-from tercet.net.node.reports import BASIC, ReportQuery, gather_reports
+from tercet.net.replica.reports import BASIC, ReportQuery, gather_reports
 from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import Clock
@@ -29,7 +29,7 @@ class HealthMonitor:
     def __init__(self, clock: Clock, parts: MemberParts, reporter: Reporter) -> None:
         self.reporter = reporter
         self._clock = clock
-        self._node = parts.node
+        self._replica = parts.replica
         self._peer_calls = parts.peer_calls
         self._cached_health: Health | None = None  # the result of ``prepare_samples``
         self._cached_until = 0.0
@@ -39,11 +39,11 @@ class HealthMonitor:
         """Return the reports of this member and of the others that respond within 2 peer timeouts."""
         # The peers relay the reports of members that this one cannot reach. Otherwise a follower that is cut
         # off only from the leader would report that there is no leader.
-        peers = self._node.peer_ids()
-        disconnected = tuple(peer for peer in peers if self._node.connected_since(peer) is None)
+        peers = self._replica.peer_ids()
+        disconnected = tuple(peer for peer in peers if self._replica.connected_since(peer) is None)
         query = msgspec.structs.replace(query, relayed=disconnected)
         # A peer that relays reports first waits up to one peer timeout for them.
-        timeout = report_timeout(self._node, peer_timeouts=2 if disconnected else 1)
+        timeout = report_timeout(self._replica, peer_timeouts=2 if disconnected else 1)
         reports = await gather_reports(self._peer_calls, peers, query, timeout)
         return [*reports.values(), self.reporter.own_report(query)]
 
@@ -53,8 +53,8 @@ class HealthMonitor:
 
     def health_from(self, reports: list[MemberReport]) -> Health:
         """Return the health that follows from a result of ``gather``."""
-        names = {member.id: member.name for member in self._node.members()}
-        voters = [member.id for member in self._node.machine.members.voters()]
+        names = {member.id: member.name for member in self._replica.members()}
+        voters = [member.id for member in self._replica.machine.members.voters()]
         return assess(names, voters, reports)
 
     async def prepare_samples(self) -> None:
@@ -71,7 +71,7 @@ class HealthMonitor:
             return
         yield Sample("tercet_cluster_state", 1.0, (("state", health.state.value),))
         yield Sample("tercet_cluster_tolerated_failures", float(health.tolerated_failures))
-        for member in self._node.members():
+        for member in self._replica.members():
             if member.id in health.problems:
                 labels = (("member", member.name or f"{member.id:x}"),)
                 is_healthy = not health.problems[member.id]

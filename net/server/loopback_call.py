@@ -8,7 +8,7 @@ from tercet.core.rpc_errors import RpcError, Status
 
 from ..common.call import UnaryHandler, UnaryTask
 from ..common.response_memory import SMALL_BYTES, Account, Reservation
-from ..node.future import Future
+from ..replica.future import Future
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:

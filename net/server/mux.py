@@ -5,7 +5,7 @@
 implements the protocol.
 
 The most frequent requests need no task: the connection's reader calls the handler, ``reply`` appends bytes,
-and ``flusher.flush()`` writes them. The node's loop flushes after each applied batch.
+and ``flusher.flush()`` writes them. The Raft loop flushes after each applied batch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tercet.core.wire.http2.streams import Stream, UnaryRequest
 from ..common.call import Methods
 from ..common.work import Wait, WorkReport
 from ..connections.handler_errors import Http1Handler
-from ..node.startup_gate import StartupGate
+from ..replica.startup_gate import StartupGate
 from ..world import Connection, World
 from .grpc.connection import GrpcConnection
 from .grpc.durations import CallDurations
@@ -48,7 +48,7 @@ class ClientServer(ServerState):
         gate: While it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
             other members. The connection is closed if the gate does not open in time. None disables waiting.
         durations: Shared with the gateway. If None, the server has its own.
-        flusher: Shared with the node, which flushes after each batch. If None, the server has its own.
+        flusher: Shared with the Raft loop, which flushes after each batch. If None, the server has its own.
     """
 
     COMPONENTS = ("flusher", "dispatch_budget")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..node.node import Node
-from ..node.peer_calls import PeerCalls
-from ..node.startup_gate import StartupGate
+from ..replica.peer_calls import PeerCalls
+from ..replica.replica import Replica
+from ..replica.startup_gate import StartupGate
 from ..storage.committer import Committer
 from ..telemetry.flight_recorder import FlightRecorder
 
@@ -16,7 +16,7 @@ from ..telemetry.flight_recorder import FlightRecorder
 class MemberParts:
     """Complete at construction: no component fills in an attribute of another."""
 
-    node: Node
+    replica: Replica
     peer_calls: PeerCalls
     gate: StartupGate
     committer: Committer

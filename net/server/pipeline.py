@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.common.tasks import in_background
 
 from ..common.call import StreamCall
-from ..node.future import Future
+from ..replica.future import Future
 from .traffic.monitor import EMBEDDED, remote_of
 
 #: Requests of a gateway or in-process stream that await their responses. Flow control limits a gRPC stream.

@@ -32,8 +32,8 @@ from ..common.response_memory import SMALL_BYTES, Reservation, ResponseMemory, a
 from ..common.wakeup import Waker
 from ..common.work import WorkReport
 from ..common.work_budget import WorkBudget
-from ..node.cooperative import restarting
-from ..node.future import Future
+from ..replica.cooperative import restarting
+from ..replica.future import Future
 
 T = TypeVar("T")
 

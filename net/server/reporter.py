@@ -11,8 +11,8 @@ from tercet.core.wire.proto import cluster_health_pb2 as rpc
 
 from ..background.apply_version import supported_up_to
 from ..config.member_config import MemberConfig
-from ..node.fitness import Problem
-from ..node.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
+from ..replica.fitness import Problem
+from ..replica.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
 from ..storage.quota import DEFAULT_QUOTA_BYTES
 from ..telemetry.metrics import Histogram, histogram_of
 from ..world import World
@@ -42,7 +42,7 @@ class Load(msgspec.Struct):
 
 
 class Reporter:
-    """Writes the reports of one member. Create one per node: it registers a peer call handler."""
+    """Writes the reports of one member. Create one per member: it registers a peer call handler."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Reporter:
         """``request_durations`` returns the seconds of all requests so far."""
         self._request_durations = request_durations
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._parts = parts
         self._config = config
         self._apply_versions = supported_up_to(config.max_apply_version)
@@ -62,28 +62,28 @@ class Reporter:
 
     def own_report(self, query: ReportQuery = BASIC) -> rpc.MemberReport:
         """Return this member's report. The basic fields need no login on the peer port, and must be cheap."""
-        node = self._node
-        fitness = node.fitness
+        replica = self._replica
+        fitness = replica.fitness
         problem = fitness.problem
-        if problem is None and node.leader_id and not self._parts.gate.is_open:
+        if problem is None and replica.leader_id and not self._parts.gate.is_open:
             problem = Problem.BEHIND
         return rpc.MemberReport(
-            member_id=node.member_id,
-            incarnation=node.incarnation.id,
-            is_split=node.guard.is_split,
-            term=node.durable_term,
-            leader=node.durable_leader_id,
-            applied_index=node.applied_index,
-            voters=[member.id for member in node.machine.members.voters()],
-            alarms=[alarm.name for alarm in node.alarms],
-            peers=[peer for peer in node.peer_ids() if node.connected_since(peer) is not None],
+            member_id=replica.member_id,
+            incarnation=replica.incarnation.id,
+            is_split=replica.guard.is_split,
+            term=replica.durable_term,
+            leader=replica.durable_leader_id,
+            applied_index=replica.applied_index,
+            voters=[member.id for member in replica.machine.members.voters()],
+            alarms=[alarm.name for alarm in replica.alarms],
+            peers=[peer for peer in replica.peer_ids() if replica.connected_since(peer) is not None],
             problem=problem or "",
             warning=self._parts.warning(),
-            is_cluster_full=node.is_leader and fitness.is_cluster_full,
-            silent=fitness.pace.silent(node.state),
-            lagging=fitness.pace.lagging(node.state),
-            is_commit_stalled=fitness.pace.is_commit_stalled(node.state),
-            commit_index=node.commit_index,
+            is_cluster_full=replica.is_leader and fitness.is_cluster_full,
+            silent=fitness.pace.silent(replica.state),
+            lagging=fitness.pace.lagging(replica.state),
+            is_commit_stalled=fitness.pace.is_commit_stalled(replica.state),
+            commit_index=replica.commit_index,
             etcd_version=self._config.reported_version,
             details=self._details() if query.with_details else None,
             internals=self._internals(query.connections_to) if query.with_internals else None,
@@ -94,7 +94,7 @@ class Reporter:
         size, in_use = self._parts.database_size()
         return rpc.MemberDetails(
             version=self._world.build,
-            revision=self._node.machine.revision,
+            revision=self._replica.machine.revision,
             db_size=size,
             db_in_use=in_use,
             quota=max(0, self._config.quota_backend_bytes or DEFAULT_QUOTA_BYTES),
@@ -104,7 +104,7 @@ class Reporter:
         wall_time_ns = round(self._world.clock.wall() * 1e9)
         internals = rpc.MemberInternals(wall_time_ns=wall_time_ns, apply_versions=self._apply_versions)
         for member_id in connections_to:
-            since = self._node.connected_since(member_id)
+            since = self._replica.connected_since(member_id)
             if since is not None:
                 internals.connections.add(member_id=member_id, since_ns=round(since * 1e9))
         return internals
@@ -126,6 +126,8 @@ class Reporter:
             raise rpc_errors.undecodable("request for a report") from None
         relayed = {}
         if query.relayed is not None:
-            peers = [peer for peer in self._node.peer_ids() if peer in query.relayed]
-            relayed = await gather_reports(self._parts.peer_calls, peers, BASIC, report_timeout(self._node))
+            peers = [peer for peer in self._replica.peer_ids() if peer in query.relayed]
+            relayed = await gather_reports(
+                self._parts.peer_calls, peers, BASIC, report_timeout(self._replica)
+            )
         return rpc.ReportsResponse(reports=[*relayed.values(), self.own_report(query)]).SerializeToString()

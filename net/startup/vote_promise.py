@@ -13,7 +13,7 @@ from functools import partial
 from tercet.core.errors import Corruption
 from tercet.core.raft import leader_lease
 
-from ..node.node import Node
+from ..replica.replica import Replica
 from ..world import World
 
 
@@ -39,12 +39,12 @@ def write_promise(world: World, data_dir: str, milliseconds: int) -> None:
     world.disk.write_atomic(_path(data_dir), b"%d\n" % milliseconds)
 
 
-async def lower_promise(world: World, data_dir: str, node: Node) -> None:
+async def lower_promise(world: World, data_dir: str, replica: Replica) -> None:
     """Wait until a longer promise of an earlier process has expired, and then store the current one.
 
     Otherwise every later start would wait for the longest election timeout that the member has ever had.
     """
-    config = node.state.config
+    config = replica.state.config
     current_ms = leader_lease.promise_ms(config)
     if config.earlier_promise_ms <= current_ms:
         return
@@ -53,7 +53,7 @@ async def lower_promise(world: World, data_dir: str, node: Node) -> None:
         "not voting until the promise of the previous start has expired",
         promise=f"{config.earlier_promise_ms}ms",
     )
-    while node.state.lease_guard > leader_lease.promise_ticks(config):
+    while replica.state.lease_guard > leader_lease.promise_ticks(config):
         await world.clock.sleep(config.tick_ms / 1000)
     try:
         await world.disk.offload(partial(write_promise, world, data_dir, current_ms))

@@ -7,7 +7,7 @@
 ``base``, ``declare`` and ``definition`` describe a class; ``codec``, ``table`` and ``layout`` turn its state
 into rows.
 
-This package needs no node. The router, the leader, the rollout of versions and queries belong in
+This package needs no replica. The router, the leader, the rollout of versions and queries belong in
 ``server.machines``.
 
 ``docs/reference/glossary.md`` defines group, migration, shape, stamp and suspect. Further terms:

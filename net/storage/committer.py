@@ -50,8 +50,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..common.wakeup import Waker
 from ..common.work import Wait, WorkReport
-from ..node.fitness import Problem
-from ..node.node import Node
+from ..replica.fitness import Problem
+from ..replica.replica import Replica
 from ..world import Backend, BackendView, Change, Clock, World, stall
 from .disk_space import SpaceMonitor
 from .quota import DEFAULT_QUOTA_BYTES
@@ -75,7 +75,7 @@ TAIL_BYTES: Final = 16 << 20
 _LOG_DISK_DIVISOR: Final = 8
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
-#: The same for followers that have paused (``net.node.backlog``). It includes the overhead of each entry.
+#: The same for followers that have paused (``net.replica.backlog``). It includes the overhead of each entry.
 PAUSE_RETENTION_BYTES: Final = 64 << 20
 _POLL_SECONDS: Final = 0.01
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
@@ -125,7 +125,7 @@ class Committer:
         self._path = posixpath.join(self._directory, "backend")
         self._storage = storage
         self._limits = limits
-        self._node: Node | None = None
+        self._replica: Replica | None = None
         self._waker = Waker()  # wakes ``run`` when it is idle
         self._quiet_waker = Waker()  # wakes ``run`` while it collects a few small entries
         self._busy = trio.Lock()  # held during a commit, an installation or a step of a copy
@@ -160,16 +160,16 @@ class Committer:
             self.backend.close()
             raise
 
-    def attach(self, node: Node) -> None:
-        """Set the node whose state is committed. Call this before ``run``."""
-        self._node = node
-        node.on_applied.append(self._wake)
-        self.space.report_to(node)
+    def attach(self, replica: Replica) -> None:
+        """Set the replica whose state is committed. Call this before ``run``."""
+        self._replica = replica
+        replica.on_applied.append(self._wake)
+        self.space.report_to(replica)
 
     def unsaved_bytes(self) -> int:
         """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
-        assert self._node is not None
-        machine = self._node.machine
+        assert self._replica is not None
+        machine = self._replica.machine
         if machine.applied_index == self.meta.index:
             return 0
         return self._storage.written_bytes - self._saved_wal_bytes + machine.counters.unsaved_kept_bytes
@@ -210,14 +210,14 @@ class Committer:
     async def run(self) -> None:
         """Commit periodically and run the steps of compactions, until cancelled.
 
-        A disk error is raised and must stop the node.
+        A disk error is raised and must stop the member.
         """
         clock = self._world.clock
-        node = self._node
-        assert node is not None
+        replica = self._replica
+        assert replica is not None
         commit_at = clock.monotonic() + COMMIT_SECONDS
         while True:
-            if self._is_idle(node.machine):
+            if self._is_idle(replica.machine):
                 await self._waker.sleep()
                 commit_at = clock.monotonic() + self._commit_interval()
             if self._is_quiet():
@@ -225,16 +225,16 @@ class Committer:
             if self._has_discarded_snapshot:
                 await self._delete_discarded_snapshot()
             pause_seconds = max(0.0, commit_at - clock.monotonic())
-            if node.machine.purging:
-                await self._compaction.step(node.machine)
+            if replica.machine.purging:
+                await self._compaction.step(replica.machine)
                 pause_seconds = min(pause_seconds, self._limits.purge_seconds)  # until the next step
-            elif self._compaction_waiters and self._has_compacted(node.machine):
+            elif self._compaction_waiters and self._has_compacted(replica.machine):
                 self._notify_compacted()
             await clock.sleep(pause_seconds)
             if clock.monotonic() >= commit_at:
-                node.fitness.backend_commit = object()
+                replica.fitness.backend_commit = object()
                 await self.commit()
-                node.fitness.backend_commit = None
+                replica.fitness.backend_commit = None
                 commit_at = clock.monotonic() + self._commit_interval()
 
     async def _wait_for_more_entries(self) -> None:
@@ -250,12 +250,12 @@ class Committer:
 
     def _is_quiet(self) -> bool:
         """Return whether only a few small entries are unsaved, and no other work waits for ``run``."""
-        node = self._node
-        assert node is not None
-        machine = node.machine
+        replica = self._replica
+        assert replica is not None
+        machine = replica.machine
         # A removed member exits only when a voter has saved the removal, and a new one needs a snapshot.
-        awaited_index = max(self._awaited_index, node.members_index)
-        if self.is_urgent or node.backlog.is_full or awaited_index > self.meta.index:
+        awaited_index = max(self._awaited_index, replica.members_index)
+        if self.is_urgent or replica.backlog.is_full or awaited_index > self.meta.index:
             return False
         if machine.purging or self._compaction_waiters:
             return False
@@ -286,30 +286,30 @@ class Committer:
         client can cancel waits for ``run`` to commit instead. After a failed commit, later ones raise its
         error.
         """
-        node = self._node
-        assert node is not None
-        if not self._needs_commit(node.machine):
+        replica = self._replica
+        assert replica is not None
+        if not self._needs_commit(replica.machine):
             return  # avoid the lock's checkpoint when idle
         async with self._busy:
             # ``run`` and a defragmentation both commit. If one fails, the other can get the lock before the
             # member has stopped, and would record the applied index without the lost changes.
             if self._failure is not None:
                 raise self._failure
-            index = node.machine.applied_index
+            index = replica.machine.applied_index
             # The meta row takes its configuration from the core, which must have applied the same entries.
             # While it installs a snapshot, it has that snapshot's configuration already. After a crash, the
             # member would combine it with the old backend, and count a quorum among the wrong voters.
-            is_core_in_step = node.state.applied_index == index and node.state.installing is None
-            is_in_wal = node.state.persisted_index >= index
-            if self._needs_commit(node.machine) and is_core_in_step and is_in_wal:
+            is_core_in_step = replica.state.applied_index == index and replica.state.installing is None
+            is_in_wal = replica.state.persisted_index >= index
+            if self._needs_commit(replica.machine) and is_core_in_step and is_in_wal:
                 try:
-                    await self._commit(node)
+                    await self._commit(replica)
                 except Exception as error:
                     self._failure = error
                     raise
 
     async def commit_replayed(self, configuration: Configuration) -> None:
-        """Commit the entries that were applied to ``machine`` at startup, before there is a node.
+        """Commit the entries that were applied to ``machine`` at startup, before there is a replica.
 
         Args:
             configuration: The cluster configuration after the last of them.
@@ -357,17 +357,17 @@ class Committer:
 
     async def _finish_compaction(self) -> None:
         """Drop the remaining records of a compaction without pauses, and commit the result."""
-        node = self._node
-        assert node is not None
-        while node.machine.purging:
-            await self._compaction.step(node.machine)
-            if len(node.machine.store.dropped) > _SETTLE_BATCH:  # a commit visits them in the event loop
+        replica = self._replica
+        assert replica is not None
+        while replica.machine.purging:
+            await self._compaction.step(replica.machine)
+            if len(replica.machine.store.dropped) > _SETTLE_BATCH:  # a commit visits them in the event loop
                 await self.commit()
-            if node.machine.store.compaction_blocked:  # by a possibly slow reader
+            if replica.machine.store.compaction_blocked:  # by a possibly slow reader
                 await self._world.clock.sleep(self._limits.purge_seconds)
             else:
                 await trio.lowlevel.checkpoint()
-        purged = node.machine.store.purged
+        purged = replica.machine.store.purged
         chunks = self._chunks
 
         def is_cleaning() -> bool:
@@ -400,12 +400,12 @@ class Committer:
 
     async def _commit_while(self, condition: Callable[[], bool]) -> None:
         """Commit without pauses until ``condition`` is false or nothing is left to commit."""
-        assert self._node is not None
-        while condition() and self._needs_commit(self._node.machine):
+        assert self._replica is not None
+        while condition() and self._needs_commit(self._replica.machine):
             previous_meta = self.meta
             await self.commit()
             was_skipped = self.meta is previous_meta
-            if was_skipped or self._node.machine.purging:  # a commit cannot make progress yet
+            if was_skipped or self._replica.machine.purging:  # a commit cannot make progress yet
                 await self._world.clock.sleep(COMMIT_SECONDS)
 
     async def _copy_backend(self, spare_bytes: int) -> None:
@@ -444,7 +444,7 @@ class Committer:
 
     def when_compacted(self, done: Callable[[None], None]) -> None:
         """Call ``done`` when pending compactions finish: immediately, or later from the committer's task."""
-        if self._node is None or self._has_compacted(self._node.machine):
+        if self._replica is None or self._has_compacted(self._replica.machine):
             done(None)
         else:
             self._compaction_waiters.append(done)
@@ -461,8 +461,8 @@ class Committer:
         if machine.purging:
             return False
         # The operator writes next, which would fail if the space were still in use.
-        assert self._node is not None
-        is_full = self._node.fitness.problem is Problem.NO_SPACE
+        assert self._replica is not None
+        is_full = self._replica.fitness.problem is Problem.NO_SPACE
         if is_full or any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
             return self.has_stored_compaction(machine.store.purged)
         return True
@@ -476,8 +476,8 @@ class Committer:
         return self.backend.size_limit() - self.backend.size()
 
     def _after_size_change(self) -> None:
-        assert self._node is not None
-        self.space.report_to(self._node)
+        assert self._replica is not None
+        self.space.report_to(self._replica)
         self._views.enforce()
         for listener in self.on_commit:
             listener()
@@ -523,7 +523,7 @@ class Committer:
 
         Raises:
             Corruption: The snapshot is invalid. Nothing was changed.
-            StorageFailed, OSError: The disk failed. The node must stop.
+            StorageFailed, OSError: The disk failed. The member must stop.
         """
         row = received.get(META_BUCKET, META_KEY)
         if row is None:
@@ -577,14 +577,14 @@ class Committer:
             or self.meta.installed  # the next commit clears this flag
         )
 
-    async def _commit(self, node: Node) -> None:
+    async def _commit(self, replica: Replica) -> None:
         """Save the applied state in one transaction, and then release the memory and the log behind it.
 
         The caller holds ``_busy``. Further entries may be applied meanwhile, so everything that belongs to
         this commit is taken before the first checkpoint.
         """
-        machine = node.machine
-        state = node.state
+        machine = replica.machine
+        state = replica.state
         changes = machine.take_rows()
         wal_bytes = self._storage.written_bytes
         kept_bytes = machine.counters.unsaved_kept_bytes
@@ -600,8 +600,8 @@ class Committer:
         self._saved_wal_bytes = wal_bytes
         machine.counters.unsaved_kept_bytes -= kept_bytes
         await _mark_persisted(machine, chunk_commit.records)
-        node.mark_saved(meta.index)
-        await self._truncate_log(node)
+        replica.mark_saved(meta.index)
+        await self._truncate_log(replica)
         self._after_size_change()
 
     async def _prepare_chunks(self, machine: Machine) -> ChunkCommit:
@@ -721,12 +721,12 @@ class Committer:
             return 1.0
         return min(1.0, space.total_bytes / _LOG_DISK_DIVISOR / RELEASE_BYTES)
 
-    async def _truncate_log(self, node: Node) -> None:
+    async def _truncate_log(self, replica: Replica) -> None:
         """If the last commit has moved the log base, let Raft and then the WAL drop the older entries."""
         meta = self.meta
         if meta.base_index > self._announced_base_index:
             self._announced_base_index = meta.base_index
-            node.inbox.post(SnapshotReady(meta.configuration, meta.base_index))
+            replica.inbox.post(SnapshotReady(meta.configuration, meta.base_index))
             self._world.probe.log("info", "saved snapshot", snapshot_index=meta.index)
             self._world.probe.log(
                 "info", "compacted Raft logs", compact_index=meta.base_index, applied_index=meta.index
@@ -771,19 +771,19 @@ class Committer:
 
     def report_work(self, report: WorkReport) -> None:
         """Report the changes that the backend lacks, and a temporary file."""
-        node = self._node
-        assert node is not None
+        replica = self._replica
+        assert replica is not None
         saved = self.meta.index
-        machine = node.machine
+        machine = replica.machine
         has_work = machine.applied_index != saved or machine.purging or self._has_discarded_snapshot
         if not self._busy.locked():  # an installation wakes the task when it ends
             report.queue(self, "it has changes to commit or a file to delete", has_work, self._waker.task)
-        if saved < node.state.applied_index and node.state.installing is None:
+        if saved < replica.state.applied_index and replica.state.installing is None:
             what = "the backend does not commit applied entries"
             report.wait(Wait(self, what, saved, needs_disk=True, entry=saved + 1))
         if report.expects_idle:
             what = "the number of applied entries that the backend lacks"
-            report.leftover(self, what, node.applied_index - saved, about=saved + 1)
+            report.leftover(self, what, replica.applied_index - saved, about=saved + 1)
             open_views = self._retention.open_views
             report.leftover(self, "the number of views that are open for followers", open_views)
             if self._world.disk.exists(f"{self._path}.new"):

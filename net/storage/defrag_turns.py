@@ -23,9 +23,9 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 
-from ..node.future import wait_for
-from ..node.node import Node
-from ..node.peer_calls import PeerCalls
+from ..replica.future import wait_for
+from ..replica.peer_calls import PeerCalls
+from ..replica.replica import Replica
 from ..world import Clock
 from .defrag_schedule import DefragSchedule
 
@@ -54,9 +54,11 @@ class DefragTurns:
 
     PENDING_WORK = ("_is_busy",)
 
-    def __init__(self, clock: Clock, node: Node, peer_calls: PeerCalls, schedule: DefragSchedule) -> None:
+    def __init__(
+        self, clock: Clock, replica: Replica, peer_calls: PeerCalls, schedule: DefragSchedule
+    ) -> None:
         self._clock = clock
-        self._node = node
+        self._replica = replica
         self._peer_calls = peer_calls
         self._schedule = schedule
         self._is_busy = False
@@ -69,7 +71,7 @@ class DefragTurns:
 
         The result is False without a leader that has a quorum. This takes at most two request timeouts.
         """
-        only_this_member = [self._node.member_id]
+        only_this_member = [self._replica.member_id]
         survey = await self._request_survey()
         if survey is None or survey.busy:
             return False
@@ -102,22 +104,22 @@ class DefragTurns:
 
     async def _serve_survey(self, payload: bytes) -> bytes:
         """Query all members, and return an encoded ``_Survey``. Raises ``RpcError`` unless this one leads."""
-        node = self._node
-        request = node.commit_index.to_bytes(8, "big")
+        replica = self._replica
+        request = replica.commit_index.to_bytes(8, "big")
         states: dict[int, bytes] = {}
 
         async def query(member_id: int) -> None:
             states[member_id] = await self._query_state(member_id, request)
 
         async with trio.open_nursery() as nursery:
-            for member in node.machine.members.all():
+            for member in replica.machine.members.all():
                 nursery.start_soon(query, member.id)
         # A leader that has lost its quorum would ignore the very members that now form one.
-        await wait_for(node.requests.confirm_leadership)
-        if not node.is_leader:
+        await wait_for(replica.requests.confirm_leadership)
+        if not replica.is_leader:
             raise rpc_errors.NOT_LEADER.fresh()
         # By ID, with the leader last.
-        order = sorted(states, key=lambda member_id: (member_id == node.member_id, member_id))
+        order = sorted(states, key=lambda member_id: (member_id == replica.member_id, member_id))
         survey = _Survey(
             busy=[member_id for member_id in order if states[member_id] == _BUSY],
             waiting=[member_id for member_id in order if states[member_id] == _WAITING],
@@ -126,9 +128,9 @@ class DefragTurns:
 
     async def _query_state(self, member_id: int, request: bytes) -> bytes:
         """Return a member's state, or ``_IDLE`` if it is unreachable."""
-        if member_id == self._node.member_id:
+        if member_id == self._replica.member_id:
             return await self._serve_state(request)
-        timeout = self._node.limits.request_timeout * _QUERY_SHARE
+        timeout = self._replica.limits.request_timeout * _QUERY_SHARE
         state = None
         with self._clock.timeout(timeout):
             while state is None:
@@ -155,8 +157,8 @@ class DefragTurns:
 
     async def _catches_up(self, index: int) -> bool:
         """Return whether this member soon has applied the entry at ``index`` and is fit."""
-        node = self._node
-        with self._clock.timeout(node.limits.request_timeout * _CATCH_UP_SHARE) as scope:
-            while node.applied_index < index or node.fitness.problem:
+        replica = self._replica
+        with self._clock.timeout(replica.limits.request_timeout * _CATCH_UP_SHARE) as scope:
+            while replica.applied_index < index or replica.fitness.problem:
                 await self._clock.sleep(_POLL_SECONDS)
         return not scope.cancelled_caught

@@ -4,7 +4,7 @@ A write that fails on a full disk stops the member, and fails again at the next 
 not prevent that: it counts no free pages, it can be larger than the disk, and only the member that receives a
 request checks it. Every member therefore measures its own disks, and keeps a *reserve* free for the writes in
 flight and for the deletions and compactions that make room. A member without room is unfit
-(``net.node.fitness``).
+(``net.replica.fitness``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from math import inf
 from typing import Final
 
 from ..common.safeguards import Safeguard
-from ..node.fitness import NEAR_FULL_BYTES, Problem
-from ..node.node import Node
+from ..replica.fitness import NEAR_FULL_BYTES, Problem
+from ..replica.replica import Replica
 from ..telemetry.metrics import Sample
 from ..world import DiskSpace, World
 
@@ -96,25 +96,25 @@ class SpaceMonitor:
         #: Names for the copies of the backend that exist now. Their space returns, so it counts as room.
         self.temporary_files: set[str] = set()
 
-    async def run(self, node: Node) -> None:
-        """Measure periodically and report to ``node``, until cancelled."""
+    async def run(self, replica: Replica) -> None:
+        """Measure periodically and report to ``replica``, until cancelled."""
         while True:
             await self.measure()
-            self.report_to(node)
+            self.report_to(replica)
             is_near_full = self.room() < NEAR_FULL_BYTES
             await self._world.clock.sleep(_NEAR_FULL_POLL_SECONDS if is_near_full else _POLL_SECONDS)
 
-    def report_to(self, node: Node) -> None:
-        """Pass the current room to ``node``, unless the operator has disabled that safeguard."""
+    def report_to(self, replica: Replica) -> None:
+        """Pass the current room to ``replica``, unless the operator has disabled that safeguard."""
         if not Safeguard.DISK_RESERVE.is_enabled(self._world.environment):
             return
         room = self.room()
         cleanup_room = min(self._backend_room(for_cleanup=True), self._room_at_measurement)
         # A member at its limit would otherwise pause and resume with every write, and so would its successor.
-        if node.fitness.problem is Problem.NO_SPACE and self.backend_space is not None:
+        if replica.fitness.problem is Problem.NO_SPACE and self.backend_space is not None:
             margin = _reserve(self.backend_space) // _RESUME_DIVISOR
             room -= margin
-            if node.fitness.is_paused:
+            if replica.fitness.is_paused:
                 cleanup_room -= margin
         spare_bytes = [inf]
         if self.backend_space is not None:
@@ -122,7 +122,7 @@ class SpaceMonitor:
         if self.wal_space is not None:
             spare_bytes.append(self.wal_space.free_bytes - _reserve(self.wal_space) // 2)
         # An entry takes space twice: in the WAL and in the backend.
-        node.set_disk_room(room, cleanup_room / 2, max(room, min(spare_bytes) / 2))
+        replica.set_disk_room(room, cleanup_room / 2, max(room, min(spare_bytes) / 2))
 
     async def measure(self) -> None:
         """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""

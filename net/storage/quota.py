@@ -8,7 +8,8 @@ plus the cost of requests admitted since. Far below the limit, no accounting is 
 A member that disarms its alarm by itself (``space_alarm``) raises none while it has the room
 to disarm it. Otherwise each retry of one oversized request would stop all writes again.
 
-While no quorum has disk space (``net.node.fitness``), members reject the same requests, but raise no alarm.
+While no quorum has disk space (``net.replica.fitness``), members reject the same requests, but raise no
+alarm.
 
 The v2 API has its own users and no alarms. Its writes stop at a share of the quota and raise no alarm, so a
 v2 client cannot stop the writes of v3 clients.
@@ -25,7 +26,7 @@ from tercet.core.machine import Alarm, Command
 from tercet.core.mvcc.incremental import Pace, Steps
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 #: etcd's default, used when the flag is 0.
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
@@ -53,7 +54,7 @@ class Quota:
 
     def __init__(
         self,
-        member: Node,
+        member: Replica,
         database_size: Callable[[], tuple[int, int]],
         limit: int,
         file_room: Callable[[], float] = lambda: inf,

@@ -15,7 +15,7 @@ from tercet.core.machine import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..node.node import Node
+from ..replica.replica import Replica
 from ..world import World
 from .quota import FREE_PERCENT, Quota
 
@@ -32,10 +32,10 @@ class SpaceAlarmMonitor:
     OPTIONAL_TASKS = ("run",)
 
     def __init__(
-        self, world: World, node: Node, quota: Quota, compact: Callable[[int], Awaitable[bool]] | None
+        self, world: World, replica: Replica, quota: Quota, compact: Callable[[int], Awaitable[bool]] | None
     ) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._quota = quota
         self._compact = compact
 
@@ -55,30 +55,32 @@ class SpaceAlarmMonitor:
 
     async def _recover(self) -> None:
         """Return when no alarm is left."""
-        node = self._node
+        replica = self._replica
         while self._quota.has_alarm():
-            revision = node.machine.revision  # reads in progress get one interval to finish
+            revision = replica.machine.revision  # reads in progress get one interval to finish
             await self._world.clock.sleep(POLL_SECONDS)
             await self.disarm_if_room()
             # Deleted keys take space until a compaction, and ``Compactor.run_near_quota`` waits for growth.
-            needs_compaction = self._quota.has_alarm() and revision > node.machine.store.compacted
-            if needs_compaction and node.is_leader and self._compact is not None:
+            needs_compaction = self._quota.has_alarm() and revision > replica.machine.store.compacted
+            if needs_compaction and replica.is_leader and self._compact is not None:
                 await self._compact(revision)
 
     async def disarm_if_room(self) -> None:
         """Make one attempt for each alarm. It does nothing unless ``Quota.auto_disarm`` is set."""
-        for alarm in self._node.alarms:
+        for alarm in self._replica.alarms:
             if alarm.kind == rpc.NOSPACE and self._decides_for(alarm.member) and self._quota.can_disarm():
                 request = rpc.AlarmRequest(
                     action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.member, alarm=rpc.NOSPACE
                 )
                 with suppress(RpcError):  # the next poll retries
-                    await self._node.requests.propose_and_wait(Command.ALARM, request.SerializeToString())
+                    await self._replica.requests.propose_and_wait(Command.ALARM, request.SerializeToString())
 
     def _decides_for(self, member_id: int) -> bool:
-        node = self._node
-        if member_id == node.member_id:
+        replica = self._replica
+        if member_id == replica.member_id:
             return True
         # A member whose disk is full or stalled stays connected, but stores no deletions.
-        is_absent = node.connected_since(member_id) is None or node.fitness.has_reported_unfit(member_id)
-        return node.is_leader and is_absent
+        is_absent = replica.connected_since(member_id) is None or replica.fitness.has_reported_unfit(
+            member_id
+        )
+        return replica.is_leader and is_absent

@@ -3,7 +3,7 @@
 ``core.wal`` defines the format. This module opens the directory, recovers the log, and appends with one write
 and one fsync per record. Invariant: at most one record is unsynced at any time, which makes a torn tail
 distinguishable from corruption. After a failed write or fsync the file's content is unknown, so all later
-appends fail and the node stops; the next start recovers what was persisted.
+appends fail and the member stops; the next start recovers what was persisted.
 
 Layout: ``<sequence>-<first index>.wal`` and ``lock`` in ``<data dir>/member/wal`` or in ``--wal-dir``.
 Segments are deleted oldest first once the backend covers their entries (``release``). Each segment starts
@@ -64,7 +64,7 @@ class DirectoryLocked(Rejected):
 
 
 class StorageFailed(Corruption):
-    """A write or fsync failed, so the file's content is unknown until restart. The node must stop.
+    """A write or fsync failed, so the file's content is unknown until restart. The member must stop.
 
     ``errno`` is the OS error number, or 0 if there is none.
     """
@@ -221,7 +221,7 @@ class Storage:
         The entries overwrite the log from the index of the first one.
 
         Raises:
-            StorageFailed: The disk failed. The node must stop without acknowledging anything else.
+            StorageFailed: The disk failed. The member must stop without acknowledging anything else.
         """
         self._begin_write()
         try:

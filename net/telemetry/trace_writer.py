@@ -1,6 +1,6 @@
 """Write a trace of a running member through its disk interface.
 
-``TraceWriter`` provides a world whose probe has a ``step`` hook, which the node calls for every step of its
+``TraceWriter`` provides a world whose probe has a ``step`` hook, which the loop calls for every step of its
 core. The hook only encodes a record. A task writes the records in a disk thread, without fsync, so a killed
 member loses only those of the last milliseconds. A disk error or a disk that falls too far behind ends the
 trace, because a trace with a gap cannot be replayed. Neither stops the member.

@@ -12,7 +12,7 @@ from tercet.core.raft.log import Log
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Tick
 from tercet.net.connections import channel
-from tercet.net.node import backlog
+from tercet.net.replica import backlog
 from tercet.net.storage import committer
 
 from ..cluster import Cluster

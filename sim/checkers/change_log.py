@@ -11,23 +11,25 @@ from copy import copy
 
 from tercet.core.mvcc.record import Event, Record
 from tercet.core.raft.state import RaftState
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 
 class ChangeLog:
-    """A ``cluster.StepListener``. ``node_of`` returns the node that started last on a host, or None."""
+    """A ``cluster.StepListener``. ``replica_of`` returns the replica that started last on a host, or None."""
 
-    def __init__(self, node_of: Callable[[str], Node | None]) -> None:
-        self._node_of = node_of
-        self._subscribed: dict[str, Node] = {}
+    def __init__(self, replica_of: Callable[[str], Replica | None]) -> None:
+        self._replica_of = replica_of
+        self._subscribed: dict[str, Replica] = {}
         self._records: dict[tuple[int, int], Record] = {}  # by revision and position in it
         self._is_closed = False
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        node = self._node_of(name)
-        if node is not None and node is not self._subscribed.get(name):  # each start creates a new node
-            self._subscribed[name] = node
-            node.subscribe(self._add)
+        replica = self._replica_of(name)
+        if replica is not None and replica is not self._subscribed.get(
+            name
+        ):  # each start creates a new replica
+            self._subscribed[name] = replica
+            replica.subscribe(self._add)
 
     def _add(self, events: Sequence[Event], revision: int) -> None:
         """Keep the first record of each change. A later one replaces it only if it lacks its value."""

@@ -17,7 +17,7 @@ from ..world.host import CURRENT_PROCESS
 def is_running(member: RunningMember) -> bool:
     """Return whether a member has neither stopped nor been killed."""
     process = member.task.context[CURRENT_PROCESS]
-    return process is not None and process.alive and not member.node.has_stopped
+    return process is not None and process.alive and not member.replica.has_stopped
 
 
 def tasks_of(member: RunningMember) -> list[Task]:
@@ -36,7 +36,7 @@ class TaskMethod:
         """Inspect a task that has not ended."""
         frame = task.coro.cr_frame
         assert frame is not None
-        self.name: str = task.coro.__qualname__  # such as "Node.run"
+        self.name: str = task.coro.__qualname__  # such as "RaftLoop.run"
         self.owner: object = frame.f_locals.get("self")  # None for a function
         first_argument = next(iter(frame.f_locals.values()), None)
         if isinstance(first_argument, MethodType):  # of a wrapper such as ``until_error``

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from tercet.core.machine import Machine
 from tercet.core.mvcc.hashing import hash_history
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.parts import MemberParts
 from tercet.net.telemetry.metrics import Sample
 
@@ -44,26 +44,26 @@ class ConvergenceChecker:
 
         Call this repeatedly. A member's disk is compared only at a call at which it has no unsaved state.
         """
-        nodes: dict[str, Node] = {}
+        nodes: dict[str, Replica] = {}
         for name in self._cluster.names:
-            node = self._cluster.nodes.get(name)
-            if node is None or not self._cluster.sim.running(name):
+            replica = self._cluster.replicas.get(name)
+            if replica is None or not self._cluster.sim.running(name):
                 discrepancy = Discrepancy("it is not running", (_STORAGE,))
                 return discrepancy.violation(Checker.LIVENESS, "availability", name)
-            nodes[name] = node
+            nodes[name] = replica
         if difference := _index_difference(nodes):
             return difference.violation(Checker.DIVERGENCE, "convergence")
 
         self._compare_disks(nodes)
-        for name, node in nodes.items():
+        for name, replica in nodes.items():
             has_disk_been_compared = name in self._disk_differences
-            if not has_disk_been_compared or node.applies_in_steps:
+            if not has_disk_been_compared or replica.applies_in_steps:
                 return self._describe_unsaved(name).violation(Checker.LIVENESS, "backend commit", name)
         return self._divergence(nodes)
 
-    def _divergence(self, nodes: dict[str, Node]) -> Violation | None:
+    def _divergence(self, nodes: dict[str, Replica]) -> Violation | None:
         """Return how members at the same index differ from each other or from their disks, or None."""
-        machines = {name: node.machine for name, node in nodes.items()}
+        machines = {name: replica.machine for name, replica in nodes.items()}
         difference = _state_difference(machines) or self._metrics_difference()
         if difference:
             return difference.violation(Checker.DIVERGENCE, "convergence")
@@ -73,12 +73,12 @@ class ConvergenceChecker:
                 return difference.violation(Checker.DIVERGENCE, "memory equals disk", name)
         return None
 
-    def _compare_disks(self, nodes: dict[str, Node]) -> None:
+    def _compare_disks(self, nodes: dict[str, Replica]) -> None:
         """Compare the disk of each member that has saved its state, unless it has been equal before."""
-        for name, node in nodes.items():
+        for name, replica in nodes.items():
             was_equal = name in self._disk_differences and self._disk_differences[name] is None
             if not was_equal and not _has_unsaved_state(self._cluster.parts[name]):
-                self._disk_differences[name] = self._disk_difference(name, node)
+                self._disk_differences[name] = self._disk_difference(name, replica)
 
     def _describe_unsaved(self, name: str) -> Discrepancy:
         parts = self._cluster.parts[name]
@@ -86,16 +86,18 @@ class ConvergenceChecker:
         return Discrepancy(
             "its applied state is not persisted",
             (ObjectId.entry(saved_index + 1), _STORAGE),
-            expected=f"its backend has entry {parts.node.machine.applied_index}",
+            expected=f"its backend has entry {parts.replica.machine.applied_index}",
             seen=f"its backend ends at entry {saved_index}",
         )
 
-    def _disk_difference(self, name: str, node: Node) -> Discrepancy | None:
+    def _disk_difference(self, name: str, replica: Replica) -> Discrepancy | None:
         """Return how the state that a member would recover differs from its memory, or None."""
         committer = self._cluster.parts[name].committer
         try:
             with recovered_copy(self._cluster.registered[name], None) as recovered:
-                difference = _state_difference({name: node.machine, "its disk": recovered.committer.machine})
+                difference = _state_difference(
+                    {name: replica.machine, "its disk": recovered.committer.machine}
+                )
                 # The chunks can be compared only while no commit is in progress.
                 if not difference and not committer._busy.locked():
                     return chunk_difference(name, committer, recovered.committer)
@@ -121,8 +123,8 @@ class ConvergenceChecker:
 
 def _has_unsaved_state(parts: MemberParts) -> bool:
     committer = parts.committer
-    machine = parts.node.machine
-    return committer.meta.index != machine.applied_index or parts.node.applies_in_steps
+    machine = parts.replica.machine
+    return committer.meta.index != machine.applied_index or parts.replica.applies_in_steps
 
 
 def _rows_of_metric(metric: str, samples: list[Sample]) -> dict[str, str]:
@@ -131,9 +133,9 @@ def _rows_of_metric(metric: str, samples: list[Sample]) -> dict[str, str]:
     return {f"{metric}{sample.labels or ''}": f"{sample.value:g}" for sample in matching}
 
 
-def _index_difference(nodes: dict[str, Node]) -> Discrepancy | None:
+def _index_difference(nodes: dict[str, Replica]) -> Discrepancy | None:
     """Return how the applied indexes differ, or None. The result points to the slowest member."""
-    indexes = {name: node.machine.applied_index for name, node in nodes.items()}
+    indexes = {name: replica.machine.applied_index for name, replica in nodes.items()}
     if len(set(indexes.values())) <= 1:
         return None
     listed = ", ".join(f"{name} {index}" for name, index in indexes.items())

@@ -35,9 +35,9 @@ from tercet.core.machine_rows import Position, decode_writes
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, EntryKind, ReadIndex
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.node import Node
-from tercet.net.node.pending import PendingProposals
-from tercet.net.node.read_index import Done
+from tercet.net.replica.pending import PendingProposals
+from tercet.net.replica.read_index import Done
+from tercet.net.replica.replica import Replica
 
 from ..common.objects import Component, ObjectId
 from ..common.violation import Checker, Discrepancy, Violation
@@ -62,11 +62,11 @@ class _CommittedWrites(NamedTuple):
 class _MemberProcess:
     """The effects that one process has received from its core."""
 
-    def __init__(self, state: RaftState, previous_node: Node | None) -> None:
+    def __init__(self, state: RaftState, previous_replica: Replica | None) -> None:
         self.state = state
-        self.previous_node = previous_node
+        self.previous_replica = previous_replica
         self.process = CURRENT_PROCESS.get(None)
-        self.node: Node | None = None  # known once the member has started
+        self.replica: Replica | None = None  # known once the member has started
         self.read_context = 0  # of the latest round that began
         self.confirmed_rounds: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
         self.released_index = state.applied_index  # the last entry or snapshot that may be applied
@@ -79,13 +79,13 @@ class DriverChecker:
     """A ``cluster.StepListener``. ``violation`` is the first broken rule.
 
     Args:
-        node_of: Returns the node that started last on a host, or None before the first start.
+        replica_of: Returns the replica that started last on a host, or None before the first start.
     """
 
-    def __init__(self, sim: SimWorld, node_of: Callable[[str], Node | None]) -> None:
+    def __init__(self, sim: SimWorld, replica_of: Callable[[str], Replica | None]) -> None:
         self.violation: Violation | None = None
         self._sim = sim
-        self._node_of = node_of
+        self._replica_of = replica_of
         self._members: dict[str, _MemberProcess] = {}
         # The index of each committed proposal, by its member ID and sequence number.
         self._index_of_requests: dict[bytes, int] = {}
@@ -93,13 +93,13 @@ class DriverChecker:
         self._writes: dict[Position, _CommittedWrites] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """Check the node against the previous step, and record what this step allows it to do."""
+        """Check the replica against the previous step, and record what this step allows it to do."""
         if event is None:
             self._on_start(name, state)
             return
         member = self._members[name]
-        if member.node is not None:
-            self._check_node(name, member, member.node)
+        if member.replica is not None:
+            self._check_replica(name, member, member.replica)
         else:
             self._attach_once_started(name, member)
         member.state = state
@@ -143,29 +143,29 @@ class DriverChecker:
         """Begin to track a member's new process, and check that no call has ended too many processes."""
         if not self._members:
             self._is_restored = state.applied_index > 0
-        self._members[name] = _MemberProcess(state, self._node_of(name))
+        self._members[name] = _MemberProcess(state, self._replica_of(name))
         for (host, call, _), exits in self._sim.harmful_calls.exits.items():
             if exits > _EXITS_MAX:
                 detail = f"one call of {call} has ended {exits} processes of {host}"
                 self._report(name, "bounded attempts", detail, _MACHINES)
 
     def _attach_once_started(self, name: str, member: _MemberProcess) -> None:
-        """Begin to observe the node of a new process, and its reads, if the member has started by now.
+        """Begin to observe the replica of a new process, and its reads, if the member has started by now.
 
-        The core takes its first steps before then, while ``node_of`` still returns the previous node.
+        The core takes its first steps before then, while ``replica_of`` still returns the previous replica.
         """
-        node = self._node_of(name)
-        if node is not None and node is not member.previous_node:
-            member.node = node
-            reads = node.requests.reads
+        replica = self._replica_of(name)
+        if replica is not None and replica is not member.previous_replica:
+            member.replica = replica
+            reads = replica.requests.reads
             reads.enqueue = partial(self._enqueue_checked_read, name, member, reads.enqueue)  # type: ignore[method-assign]
 
-    def _check_node(self, name: str, member: _MemberProcess, node: Node) -> None:
-        """Check the node's applied index, state machine writes and role against the core's previous step.
+    def _check_replica(self, name: str, member: _MemberProcess, replica: Replica) -> None:
+        """Check the replica's applied index, state machine writes and role against the core's previous step.
 
-        The node learns the effects of a step only after this checker does, so it is one step behind.
+        The replica learns the effects of a step only after this checker does, so it is one step behind.
         """
-        applied = node.applied_index
+        applied = replica.applied_index
         state = member.state
         if not member.applied_index <= applied <= member.released_index:
             detail = (
@@ -180,10 +180,10 @@ class DriverChecker:
                 ObjectId.component(Component.REPLICATION),
             )
         member.applied_index = applied
-        if node.machine.custom.last != member.last_writes:
-            self._check_chain_of_writes(name, member.last_writes, node.machine.custom.last)
-            member.last_writes = node.machine.custom.last
-        published = (node.role, node.term, node.leader_id)
+        if replica.machine.custom.last != member.last_writes:
+            self._check_chain_of_writes(name, member.last_writes, replica.machine.custom.last)
+            member.last_writes = replica.machine.custom.last
+        published = (replica.role, replica.term, replica.leader_id)
         actual = (state.role, state.current_term, state.leader_id)
         if published != actual:
             self._report(
@@ -216,15 +216,15 @@ class DriverChecker:
     def _check_rejection(self, name: str, pending: PendingProposals, sequence: int, error: Rejected) -> None:
         """Check that a proposal that fails with a definite error is queued, or has just been dropped.
 
-        Only the proposals of a live member whose node this checker already observes are checked.
+        Only the proposals of a live member whose replica this checker already observes are checked.
         """
         process = CURRENT_PROCESS.get(None)
         if process is None or not process.alive:
             return
         member = self._members[name]
-        if member.node is None or member.node.requests.pending is not pending:
+        if member.replica is None or member.replica.requests.pending is not pending:
             return
-        queue = member.node.requests.queue
+        queue = member.replica.requests.queue
         unsent = chain(member.dropped, queue.entries, (change.context for change in queue.changes))
         if sequence not in map(queue.sequence_of, unsent):
             detail = f"it failed proposal {sequence} with {error!r}, but had appended or forwarded it"
@@ -287,8 +287,8 @@ class DriverChecker:
             context_at_arrival: The context of the last round that had begun when the read arrived. Contexts
                 increase, so the rounds with higher ones began later.
         """
-        assert member.node is not None
-        applied = member.node.machine.applied_index
+        assert member.replica is not None
+        applied = member.replica.machine.applied_index
         # Any later round is enough. If none is applied, the report names the earliest of them, which this
         # loop visits last.
         needed_index = None

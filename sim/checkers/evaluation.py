@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from tercet.core.group import Group
 from tercet.core.machine_rows import Position, Writes
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.services import Services
 from tercet.net.statemachine.call_log import UserCodeJob
 from tercet.net.statemachine.evaluator.batch import Batch, Progress
@@ -65,9 +65,9 @@ class EvaluationChecker:
         self._replay = replay
         replay.on_applied.append(self._on_replayed)
 
-    def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
+    def attach(self, name: str, replica: Replica, services: Services, is_alive: Callable[[], bool]) -> None:
         """Observe a member that has just started."""
-        observer = _Observer(self, name, node, is_alive)
+        observer = _Observer(self, name, replica, is_alive)
         machines = services._machines
         _wrap(machines._leader, "_evaluate", observer.before_entry)
         _wrap(machines._leader, "_finish", observer.finish)
@@ -114,11 +114,11 @@ class _Observer:
     """Observes one process. Each public method receives the method that it stands in for."""
 
     def __init__(
-        self, checker: EvaluationChecker, name: str, node: Node, is_alive: Callable[[], bool]
+        self, checker: EvaluationChecker, name: str, replica: Replica, is_alive: Callable[[], bool]
     ) -> None:
         self._checker = checker
         self._name = name
-        self._node = node
+        self._replica = replica
         self._is_alive = is_alive
         self._evaluator: Evaluator | None = None
         self._batch: Batch | None = None  # whose writes are not in an entry yet
@@ -219,7 +219,7 @@ class _Observer:
         """Check that a response leaves only after the writes that its request has seen are applied."""
         seen = self._last_writes_seen.pop(request, None)
         if seen is not None and isinstance(outcome, Response) and self._is_alive():
-            applied = self._node.machine.custom.last
+            applied = self._replica.machine.custom.last
             if self._has_unproposed_writes(request):
                 detail = "it sent a result before it had proposed the writes"
                 self._report(_APPLIED_FIRST, Discrepancy(detail, _machines_of(request)))
@@ -237,7 +237,7 @@ class _Observer:
         return request in self._batch.requests and self._evaluator.has_writes
 
     def run_queries(self, original: Callable[..., UserCodeJob], *arguments: object) -> UserCodeJob:
-        return self._checked_queries(original(*arguments), self._node.machine.custom.groups)
+        return self._checked_queries(original(*arguments), self._replica.machine.custom.groups)
 
     def _checked_queries(self, job: UserCodeJob, applied: Mapping[str, Group]) -> UserCodeJob:
         """Pass the calls of ``job`` on, and check that the rows that each one reads equal ``applied``."""

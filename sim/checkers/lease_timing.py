@@ -56,7 +56,7 @@ class _Leader:
         """
         self.expirer = expirer
         self._report = report
-        self._member = expirer._node
+        self._member = expirer._replica
         self._now = expirer._clock.monotonic
         self._bounds_by_id: dict[int, _Bounds] = {}
         # A restarted member may already lead, and then its TTLs have started at an unknown time.

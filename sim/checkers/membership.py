@@ -33,7 +33,7 @@ class MembershipChecker:
     def on_start(self, member: SimMember) -> None:
         """Check the ID and the cluster with which a node is about to take part in Raft."""
         previous = self._starts.get(member.member_id)
-        if previous is not None and previous.node is not None and member.start_count == 1:
+        if previous is not None and previous.replica is not None and member.start_count == 1:
             self._fail("an empty node has a new ID", member.name, "it has got its old vote back")
         is_new_cluster = all(start.cluster_id != member.cluster_id for start in self._starts.values())
         if is_new_cluster and not member.state.log.base_index:  # a restored log has a base
@@ -59,8 +59,8 @@ class MembershipChecker:
     def _check_change(self, leader: str, before: RaftState, after: RaftState) -> None:
         voters = after.configuration.voters
         with_peers = {member_id: start for member_id, start in self._starts.items() if start.config.peers}
-        node = self._starts[after.config.node_id].node
-        if node is not None and sum(member.is_joining for member in node.members()) > 1:
+        replica = self._starts[after.config.node_id].replica
+        if replica is not None and sum(member.is_joining for member in replica.members()) > 1:
             self._fail("one join at a time", leader, "two nodes are joining")
         for member_id in before.configuration.voters:
             if member_id in voters or member_id not in with_peers:

@@ -89,7 +89,7 @@ class PendingWorkChecker:
                 if is_running(member):
                     self._members[name] = _MemberRules(member, now, partial(self._report, name))
         rules = self._members.get(name)
-        # One loop iteration can have several ticks. Only the first is checked, because the node executes the
+        # One loop iteration can have several ticks. Only the first is checked, because the loop executes the
         # effects of its steps at the end of the iteration.
         if rules is not None and is_running(rules.member) and rules.ticked_at != now:
             rules.tick(
@@ -164,7 +164,7 @@ class _MemberRules(WorkReport):
 
     def _age_waits(self, now: int, *, is_disk_idle: bool) -> None:
         """Count one tick toward the deadline of each wait. One that is no longer reported is forgotten."""
-        tick_seconds = self.member.node.state.config.tick_ms / 1000
+        tick_seconds = self.member.replica.state.config.tick_ms / 1000
         previous_ages = self._wait_ages
         self._wait_ages = {}
         for wait in self._waits:

@@ -139,7 +139,7 @@ class QuiescenceChecker:
         oldest = min(reported, key=lambda item: self._unfinished[item].since)
         since = self._unfinished[oldest].since
         objects = [about for item in reported for about in self._unfinished[item].objects]
-        if rule == _NO_WORK and self._cluster.nodes[host].machine.purging:
+        if rule == _NO_WORK and self._cluster.replicas[host].machine.purging:
             objects.append(ObjectId.component(Component.COMPACTION))
         discrepancy = Discrepancy(
             ", ".join(texts[:_LISTED_MAX]),
@@ -169,10 +169,10 @@ class QuiescenceChecker:
         if member is None:  # its storage decides whether it starts
             yield _Item("availability", host, "the member"), "not running", (_STORAGE,)
             return
-        states = [other.node.state for other in self._cluster.members.values() if is_running(other)]
+        states = [other.replica.state for other in self._cluster.members.values() if is_running(other)]
         first_missing = ObjectId.entry(min(state.applied_index for state in states) + 1)
         replication = ObjectId.component(Component.REPLICATION)
-        for name, value in self._replication_lag(host, member.node.state):
+        for name, value in self._replication_lag(host, member.replica.state):
             yield _Item(_CAUGHT_UP, host, name), value, (first_missing, replication)
         leftovers = Leftovers(member)
         closed = sum(socket.peer_has_finished for socket in self._connections_of(host))

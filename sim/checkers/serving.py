@@ -28,11 +28,11 @@ class ServingChecker:
         parts = self._parts_of(name)
         if parts is None:
             return
-        node = parts.node
-        applied = node.applied_index
-        highest = self._highest.get(node.member_id, 0)
+        replica = parts.replica
+        applied = replica.applied_index
+        highest = self._highest.get(replica.member_id, 0)
         if applied > highest:
-            self._highest[node.member_id] = applied
+            self._highest[replica.member_id] = applied
         elif applied < highest and parts.gate.is_open and not self.violation:
             detail = (
                 f"it serves clients at applied index {applied}, but had applied {highest} before its restart"

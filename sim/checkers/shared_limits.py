@@ -19,7 +19,7 @@ from unittest.mock import patch
 from tercet.core import rpc_errors
 from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.services.renewals import Renewals, _Progress
 from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watcher import Watcher
@@ -37,16 +37,16 @@ _MARGIN_SECONDS: Final = 0.06  # a member counts the wait in checks, of which th
 class _Compactions:
     """The compactions that one process of a member has applied."""
 
-    def __init__(self, node: Node, clock: Clock) -> None:
-        self._node = node
+    def __init__(self, replica: Replica, clock: Clock) -> None:
+        self._replica = replica
         self._clock = clock
-        self._store = node.machine.store
+        self._store = replica.machine.store
         # Ascending revisions, with times on the member's clock. The first is that of the start.
         self._times = [(self._store.compacted, -inf)]
-        node.on_applied.append(self._observe)
+        replica.on_applied.append(self._observe)
 
     def _observe(self) -> None:
-        store = self._node.machine.store
+        store = self._replica.machine.store
         if store is not self._store:  # a snapshot has no older history
             self._store = store
             self._times = [(store.compacted, -inf)]
@@ -79,9 +79,9 @@ class SharedLimitsChecker:
         # The watchers that a member has waited for long enough, and that have not caught up since.
         self._overdue: set[Watcher] = set()
 
-    def attach(self, name: str, node: Node) -> None:
+    def attach(self, name: str, replica: Replica) -> None:
         """Observe the member that has just started on a host."""
-        self._compactions[name] = _Compactions(node, node.requests._clock)
+        self._compactions[name] = _Compactions(replica, replica.requests._clock)
 
     @contextmanager
     def observing(self) -> Iterator[None]:
@@ -125,8 +125,8 @@ class SharedLimitsChecker:
 
     def _seconds_waited(self, stream: _Stream, watcher: Watcher) -> float | None:
         """Return the seconds since the watcher's next revision was compacted; None if no wait is required."""
-        node = stream._service.member
-        compactions = next((item for item in self._compactions.values() if item._node is node), None)
+        replica = stream._service.member
+        compactions = next((item for item in self._compactions.values() if item._replica is replica), None)
         oldest = watcher.oldest_unsent
         if compactions is None or oldest is None:
             return None

@@ -21,7 +21,7 @@ from tercet.core.auth.tokens import SimpleTokens, TokenEvent
 from tercet.core.errors import Corruption
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.tokens import SimpleProvider
 from tercet.net.server.services import Services
 from tercet.net.server.services.key_waiters import KeyWaiter
@@ -45,9 +45,9 @@ _SNAPSHOT: Final = "snapshot equals log"
 class _Member:
     """One process of a member."""
 
-    def __init__(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
+    def __init__(self, name: str, replica: Replica, services: Services, is_alive: Callable[[], bool]) -> None:
         self.name = name
-        self.node = node
+        self.replica = replica
         self.services = services
         self.is_alive = is_alive
         self.next_index = 0  # to compare
@@ -64,22 +64,22 @@ class StateChecker:
         self._replay = replay
         self._members: dict[str, _Member] = {}
 
-    def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
+    def attach(self, name: str, replica: Replica, services: Services, is_alive: Callable[[], bool]) -> None:
         """Observe a member that has just started."""
-        member = self._members[name] = _Member(name, node, services, is_alive)
-        node.on_installed.insert(0, partial(self._prepare_for_snapshot, member))
-        node.on_installed.append(partial(self._on_installed, member))
+        member = self._members[name] = _Member(name, replica, services, is_alive)
+        replica.on_installed.insert(0, partial(self._prepare_for_snapshot, member))
+        replica.on_installed.append(partial(self._on_installed, member))
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Copy a member's whole state every ``_INTERVAL`` entries, and its auth store after each change."""
         if type(event) is not Applied:
             return
         member = self._members.get(name)
-        if member is None or not member.is_alive() or member.node.applies_in_steps or state.installing:
+        if member is None or not member.is_alive() or member.replica.applies_in_steps or state.installing:
             return
         if event.index >= member.next_index:
             self._expect_state(member, _SAME_STATE)
-        elif member.node.machine.auth.revision != member.auth_revision:
+        elif member.replica.machine.auth.revision != member.auth_revision:
             # This cannot wait, because the next change of the auth store would clear a stale cache.
             self._expect_auth(member, _SAME_STATE)
 
@@ -98,7 +98,7 @@ class StateChecker:
 
     def _expect_state(self, member: _Member, rule: str) -> None:
         """Copy a member's whole state now, for the replay to compare at the same index."""
-        machine = member.node.machine
+        machine = member.replica.machine
         self._expect_auth(member, rule)
         if self._sim.host_of(member.name).disk.error_rate:
             return  # reading the values would draw errors that are meant for the member
@@ -110,7 +110,7 @@ class StateChecker:
 
     def _expect_auth(self, member: _Member, rule: str) -> None:
         """Copy a member's auth store and tokens now, for the replay to compare at the same index."""
-        machine = member.node.machine
+        machine = member.replica.machine
         replay = self._replay
         name = member.name
         member.auth_revision = machine.auth.revision
@@ -154,11 +154,11 @@ class StateChecker:
         if has_kept_token:
             detail = "it keeps the tokens from before the snapshot, which may have invalidated them"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
-        if services._authenticator._last_version != member.node.machine.auth.active_revision:
+        if services._authenticator._last_version != member.replica.machine.auth.active_revision:
             detail = "the snapshot does not wake the streams that wait for a change of permissions"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
         for watcher, before in member.positions.items():
-            after = _next_revision_of(watcher, member.node.machine.revision)
+            after = _next_revision_of(watcher, member.replica.machine.revision)
             if after != before:
                 detail = f"a watch of {watcher.start!r} continues at revision {after} instead of {before}"
                 watch = watch_of(watcher)
@@ -198,5 +198,5 @@ def _tokens_of(member: _Member) -> SimpleTokens:
     if isinstance(provider, SimpleProvider):
         # A request first applies the token events that the auth store has queued, so the copy does too.
         known = [TokenEvent(user, *key) for key, (user, _) in provider._tokens._tokens.items()]
-        tokens.apply_events([*known, *member.node.machine.auth._token_events], 0.0)
+        tokens.apply_events([*known, *member.replica.machine.auth._token_events], 0.0)
     return tokens

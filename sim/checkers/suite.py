@@ -20,7 +20,7 @@ from tercet.core.raft.types import Message, Receive
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.member import RunningMember
 from tercet.net.membership.survivors import Survey
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.parts import MemberParts
 from tercet.net.server.services import Services
 from tercet.net.world import World
@@ -65,7 +65,7 @@ class _History:
         self.is_checked = True
         # The checkers look up a member's components on each use, because a restart replaces them.
         self._running: dict[str, RunningMember] = {}
-        self._nodes: dict[str, Node] = {}
+        self._nodes: dict[str, Replica] = {}
         self._parts: dict[str, MemberParts] = {}
         self._expirers: dict[str, LeaseExpirer] = {}
         self.safety = SafetyChecker(sim, may_be_restored=True, hypothetical=hypothetical)
@@ -91,7 +91,7 @@ class _History:
             ServingChecker(self._parts.get),
             self.rules,
             self.driver,
-            LeaseTimingChecker(lambda name: self._expirers[name] if self.members[name].node else None),
+            LeaseTimingChecker(lambda name: self._expirers[name] if self.members[name].replica else None),
             ResponseMemoryChecker(lambda: sim.now, self._running.get),
         )
         self._listeners: tuple[StepListener, ...] = (self.safety, self.replay, *self._step_checkers)
@@ -106,15 +106,15 @@ class _History:
         services = running.methods
         assert isinstance(services, Services)
         self._running[name] = running
-        self._nodes[name] = running.node
+        self._nodes[name] = running.replica
         self._parts[name] = running.parts
         self._expirers[name] = services.leases
 
         def is_alive() -> bool:
             return member.is_running and self._final is None
 
-        self._state.attach(name, running.node, services, is_alive)
-        self.evaluation.attach(name, running.node, services, is_alive)
+        self._state.attach(name, running.replica, services, is_alive)
+        self.evaluation.attach(name, running.replica, services, is_alive)
         if self._hypothetical:
             self._restart.attach(name, running.parts.committer, is_alive)
         self._pending_work.attach(name, running)
@@ -216,8 +216,10 @@ class Checkers:
         if member.config.peers and previous is None and histories[0].has_voter(member.member_id):
             newest = histories[0]  # a founder may have its first start after a restore or a recovery
         for history in histories:  # a node can also join the original of a recovered cluster
-            nodes = [other.node for other in history.members.values() if other.node is not None]
-            if member.incarnation_id and any(node.incarnation.id == member.incarnation_id for node in nodes):
+            replicas = [other.replica for other in history.members.values() if other.replica is not None]
+            if member.incarnation_id and any(
+                replica.incarnation.id == member.incarnation_id for replica in replicas
+            ):
                 newest = history
         if earlier_history is newest:  # it was wiped, restored or cloned, and has kept its ID
             return None
@@ -251,7 +253,7 @@ class Checkers:
 
         def on_started(running: RunningMember) -> None:
             history.attach(member, running)
-            self._shared_limits.attach(member.name, running.node)
+            self._shared_limits.attach(member.name, running.replica)
 
         member.listeners = (on_step, *member.listeners)
         member.on_started = on_started

@@ -63,18 +63,18 @@ class Component(StrEnum):
 
 #: The prefixes of the names of each component's modules, without "tercet.". The longest prefix decides.
 _MODULES: Final = {
-    Component.ELECTION: "core.raft.election core.raft.transfer net.node.leader_change "
+    Component.ELECTION: "core.raft.election core.raft.transfer net.replica.leader_change "
                         "net.startup.vote_promise",
-    Component.REPLICATION: "core.raft net.node",
-    Component.READS: "core.raft.leader_lease core.raft.read net.node.read_index net.server.read_scheduler",
-    Component.PROPOSALS: "core.raft.proposals net.node.requests net.node.pending net.node.proposal_queue "
-                         "net.server.services.write_",
+    Component.REPLICATION: "core.raft net.replica",
+    Component.READS: "core.raft.leader_lease core.raft.read net.replica.read_index net.server.read_scheduler",
+    Component.PROPOSALS: "core.raft.proposals net.replica.requests net.replica.pending "
+                         "net.replica.proposal_queue net.server.services.write_",
     Component.SNAPSHOTS: "core.raft.snapshot net.peers.snapshot",
     Component.MEMBERSHIP: "core.members core.raft.confchange core.raft.membership "
                           "net.server.services.cluster net.membership.auto_promote",
-    Component.PEERS: "net.connections.channel net.node.peer_calls net.peers "
+    Component.PEERS: "net.connections.channel net.replica.peer_calls net.peers "
                      "net.server.services.leader_forwarding",
-    Component.STORAGE: "core.mvcc core.wal net.node.persist net.server.services.maintenance "
+    Component.STORAGE: "core.mvcc core.wal net.replica.persist net.server.services.maintenance "
                        "net.startup.recovery net.startup.replay net.storage",
     Component.COMPACTION: "net.background.compactor",
     Component.LEASES: "core.lease net.background.lease_expiry net.server.services.lease "

@@ -19,7 +19,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.core.v2.values import Node as V2Node
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from ..cluster import Cluster
 from ..common.objects import Component, ObjectId
@@ -66,26 +66,28 @@ class FalseAlarmChecker:
     Either members have diverged or the alarm is false. Both are bugs.
 
     Args:
-        node_of: Returns the node that started last on a host, or None.
+        replica_of: Returns the replica that started last on a host, or None.
         has_other_clients: Returns whether a test may have raised the alarm itself, through the API.
     """
 
-    def __init__(self, node_of: Callable[[str], Node | None], has_other_clients: Callable[[], bool]) -> None:
+    def __init__(
+        self, replica_of: Callable[[str], Replica | None], has_other_clients: Callable[[], bool]
+    ) -> None:
         self.violation: Violation | None = None
-        self._node_of = node_of
+        self._replica_of = replica_of
         self._has_other_clients = has_other_clients
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Look for a CORRUPT alarm on the member ``name`` whenever it has applied entries."""
         if type(event) is not Applied or self.violation:
             return
-        node = self._node_of(name)
-        if node is None:
+        replica = self._replica_of(name)
+        if replica is None:
             return
-        corrupt_ids = corrupt_members(node.machine)
+        corrupt_ids = corrupt_members(replica.machine)
         if not corrupt_ids or self._has_other_clients():
             return
-        name_by_id = {member.id: member.name for member in node.machine.members.all()}
+        name_by_id = {member.id: member.name for member in replica.machine.members.all()}
         corrupt_name = name_by_id.get(corrupt_ids[0]) or f"{corrupt_ids[0]:x}"
         detail = f"a CORRUPT alarm was raised at entry {event.index}"
         # The objects name no member, because any member may have raised the alarm.
@@ -105,16 +107,16 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
     rng = stream(cluster.sim.seed, "divergence")
     name = rng.choice(cluster.names)
     component = rng.choice(list(DIVERGENCES))
-    node = cluster.nodes[name]
-    while node.applies_in_steps:  # do not change the state in the middle of an entry
+    replica = cluster.replicas[name]
+    while replica.applies_in_steps:  # do not change the state in the middle of an entry
         await sim.sleep(_POLL_SECONDS)
-    DIVERGENCES[component](node.machine)
+    DIVERGENCES[component](replica.machine)
     changed_at = sim.now
     deadline = changed_at + _DRILL_SECONDS
-    while not corrupt_members(node.machine) and sim.now < deadline:
+    while not corrupt_members(replica.machine) and sim.now < deadline:
         await sim.sleep(_POLL_SECONDS)
-    corrupt_ids = corrupt_members(node.machine)
-    if corrupt_ids == [node.member_id]:
+    corrupt_ids = corrupt_members(replica.machine)
+    if corrupt_ids == [replica.member_id]:
         return None
     if corrupt_ids:
         outcome = f"the CORRUPT alarm names member {corrupt_ids[0]}"

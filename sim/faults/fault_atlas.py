@@ -92,12 +92,12 @@ class SimFaultAtlas(FaultAtlas):
 
     async def _refuses_to_start(self, name: str, kind: str) -> bool:
         """Start a member, and return True if it exits with an error. If it runs, add a violation."""
-        old_node = self._cluster.nodes.get(name)
+        old_node = self._cluster.replicas.get(name)
         while True:
             self._cluster.start_one(name)
             process = self._sim.host(name).process
             while process is not None and process.alive:
-                has_started = self._cluster.nodes.get(name) is not old_node  # a failed start creates none
+                has_started = self._cluster.replicas.get(name) is not old_node  # a failed start creates none
                 if has_started:
                     self._report_undetected_corruption(name, kind)
                     return False

@@ -92,7 +92,7 @@ class _Drill:
         self._nemesis = nemesis
         self._rng = stream(cluster.sim.seed, "health")
         self._faults = _generate_faults(self._rng, cluster.names)
-        self._peer_timeout = max(node.limits.peer_timeout for node in cluster.nodes.values())
+        self._peer_timeout = max(replica.limits.peer_timeout for replica in cluster.replicas.values())
         self._has_seen_no_space = False  # a member has rejected a write with NOSPACE
 
     async def run(self, world: World) -> None:

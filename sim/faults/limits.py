@@ -120,8 +120,8 @@ async def reject_own_work(operator: SimOperator, client: RpcClient, task: Task) 
     """Make the first attempt fail of the work that members start by themselves."""
     with ExitStack() as healing:
         while not task.ending:
-            for name, node in operator.cluster.nodes.items():
-                overrides = vars(node.requests.queue)
+            for name, replica in operator.cluster.replicas.items():
+                overrides = vars(replica.requests.queue)
                 if "take" not in overrides:  # a restarted member has a new queue
                     overrides["take"] = _rejecting_take(operator.cluster, name)
                     healing.callback(overrides.pop, "take")
@@ -130,13 +130,13 @@ async def reject_own_work(operator: SimOperator, client: RpcClient, task: Task) 
 
 def _rejecting_take(cluster: Cluster, name: str) -> Callable[[], list[Event]]:
     """Return a ``ProposalQueue.take`` that rejects every second proposal of each of ``_OWN_COMMANDS``."""
-    queue = cluster.nodes[name].requests.queue
+    queue = cluster.replicas[name].requests.queue
     machines = cluster.services[name]._machines._leader
     usual_take = queue.take
     rejected_commands: set[int] = set()  # their next proposal is accepted
 
     def take() -> list[Event]:
-        """Reject in the task of the node, as the limit on uncommitted entries does."""
+        """Reject in the Raft loop, as the limit on uncommitted entries does."""
         for data in [*queue.entries, *(change.context for change in queue.changes)]:
             command = data[0]
             # Without calls, the writes are those of timers, an activation or an operation.
@@ -187,7 +187,7 @@ async def revoke_permission(operator: SimOperator, client: RpcClient, task: Task
 async def _wait_for_auth(operator: SimOperator, client: RpcClient, task: Task) -> bool:
     """Wait until authentication is enabled, which other faults can delay. Return False if the fault ends."""
     while not task.ending:
-        if any(node.machine.auth.enabled for node in operator.cluster.nodes.values()):
+        if any(replica.machine.auth.enabled for replica in operator.cluster.replicas.values()):
             return True
         await client.world.clock.sleep(_POLL_SECONDS)
     return False

@@ -91,7 +91,7 @@ class OperatedCluster(Protocol):
     def endpoints(self) -> tuple[str, ...]: ...
 
     @property
-    def nodes(self) -> Mapping[str, object]:
+    def replicas(self) -> Mapping[str, object]:
         """An object for each member that has started. A restart replaces the object."""
 
     @property
@@ -195,18 +195,18 @@ class Operator(Generic[HostsT, ClusterT]):
 
     async def overload(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Leave the target no room for proposals, until the fault ends or the member restarts."""
-        node = self.cluster.nodes.get(task.target)
-        if node is None:
+        replica = self.cluster.replicas.get(task.target)
+        if replica is None:
             return
-        usual_limit = node.limits.waiting_bytes
+        usual_limit = replica.limits.waiting_bytes
         if usual_limit < 0:  # another overload is active, and will restore the limit
             return
-        node.limits.waiting_bytes = -1  # even an empty queue exceeds this
+        replica.limits.waiting_bytes = -1  # even an empty queue exceeds this
         try:
             while not task.ending:
                 await client.world.clock.sleep(_POLL_SECONDS)
         finally:
-            node.limits.waiting_bytes = usual_limit
+            replica.limits.waiting_bytes = usual_limit
 
     async def shut_down(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Stop a member gracefully, and start it again once it has exited."""
@@ -328,7 +328,7 @@ class Operator(Generic[HostsT, ClusterT]):
 
     async def _restart_member(self, client: RpcClient, name: str, flags: Mapping[str, Any]) -> None:
         """Restart one member with these flags and its other peer URL. Wait a limited time for it to start."""
-        old_node = self.cluster.nodes.get(name)
+        old_node = self.cluster.replicas.get(name)
         self.cluster.reconfigure(name, **flags)
         await self._move_peer_url(client, name)
         self.sim.kill(name)
@@ -336,7 +336,7 @@ class Operator(Generic[HostsT, ClusterT]):
             self.cluster.start_one(name)
         for _ in range(_START_POLLS):
             await self.sim.sleep(_RETRY_SECONDS)
-            has_restarted = self.cluster.nodes.get(name) is not old_node
+            has_restarted = self.cluster.replicas.get(name) is not old_node
             if has_restarted:
                 return
 
@@ -469,7 +469,7 @@ class Operator(Generic[HostsT, ClusterT]):
 
         Skip this while any member has yet to start, because it would attribute the new URL to another member.
         """
-        have_all_started = all(member in self.cluster.nodes for member in self.cluster.names)
+        have_all_started = all(member in self.cluster.replicas for member in self.cluster.names)
         if not have_all_started:
             return
         try:

@@ -78,7 +78,7 @@ async def follow_runbook(name: str, cluster: Cluster, nemesis: Nemesis) -> Viola
     The cluster must be idle and healthy, and is unusable afterward. Nothing happens if it has a learner,
     fewer than ``VOTERS_MIN`` voters, or a different number of members than of hosts.
     """
-    members = cluster.nodes[cluster.names[0]].members()
+    members = cluster.replicas[cluster.names[0]].members()
     has_learner = any(member.is_learner for member in members)
     has_host_per_member = len(members) == len(cluster.names)
     if has_learner or not has_host_per_member or len(members) < VOTERS_MIN:
@@ -195,7 +195,7 @@ class _Procedure:
             await self._run_recover_command(survivor)
             self._cluster.start_one(survivor)
         await self._check_data("recovery keeps acknowledged writes", survivor)
-        member_count = len(self._cluster.nodes[survivor].members())
+        member_count = len(self._cluster.replicas[survivor].members())
         if member_count != 1:
             detail = f"after the recovery, its cluster has {member_count} members"
             await self._fail_promise("recovery leaves one member", detail, survivor, _MEMBERSHIP)
@@ -207,7 +207,7 @@ class _Procedure:
                 (
                     ("MemberAdd", rpc.MemberAddRequest(peerURLs=[_ABSENT_PEER_URL])),
                     ("MemberAdd", rpc.MemberAddRequest(peerURLs=[_ABSENT_PEER_URL], isLearner=True)),
-                    ("MemberRemove", rpc.MemberRemoveRequest(ID=self._cluster.nodes[lost[0]].member_id)),
+                    ("MemberRemove", rpc.MemberRemoveRequest(ID=self._cluster.replicas[lost[0]].member_id)),
                 )
             )
             # This call logs in if necessary. A login needs a quorum, so it must precede the fault.
@@ -254,7 +254,7 @@ class _Procedure:
         with self._injecting("power-cut", survivor):
             await self._sim.sleep(_POLL_SECONDS)
         await self._sim.sleep(self._cluster.config(survivor).request_timeout + _DISK_SECONDS)
-        if len(self._cluster.nodes[survivor].members()) == 1:
+        if len(self._cluster.replicas[survivor].members()) == 1:
             detail = f"at its second start with --force-new-cluster, it removed {added}"
             await self._fail_promise("a new cluster is forced once", detail, survivor, _MEMBERSHIP)
 
@@ -415,7 +415,7 @@ class _Procedure:
         cluster = self._cluster
 
         def is_connected(source: str, target: str) -> bool:
-            return cluster.nodes[source].connected_since(cluster.nodes[target].member_id) is not None
+            return cluster.replicas[source].connected_since(cluster.replicas[target].member_id) is not None
 
         # A voter that is still dialing may get its reverse connection before it can refuse one.
         await self._wait_until("members connect", voter, partial(is_connected, voter, learner))
@@ -432,13 +432,13 @@ class _Procedure:
     def _is_promoted(self, learner: str) -> bool:
         """Return whether any member has applied the promotion. The learner may be the last to do so."""
         machines = map(self._machine_of, self._cluster.names)
-        member_id = self._cluster.nodes[learner].member_id
+        member_id = self._cluster.replicas[learner].member_id
         return any(voter.id == member_id for machine in machines for voter in machine.members.voters())
 
     async def _wait_for_promotion(self, learner: str) -> None:
-        nodes = self._cluster.nodes
+        replicas = self._cluster.replicas
         await self._wait_until(
-            "a healthy learner is promoted", learner, lambda: not nodes[learner].is_learner
+            "a healthy learner is promoted", learner, lambda: not replicas[learner].is_learner
         )
 
     # -- The life cycle of nodes with peers -------------------------------------------------------
@@ -480,7 +480,9 @@ class _Procedure:
         cluster.wipe(leaver)
         cluster.reconfigure(leaver, **_JOINER_TIMING)
         cluster.start_one(leaver)
-        await self._wait_until("a node joins as a learner", leaver, lambda: cluster.nodes[leaver].is_learner)
+        await self._wait_until(
+            "a node joins as a learner", leaver, lambda: cluster.replicas[leaver].is_learner
+        )
         await self._starve_learner(leaver, others[0])
         # A snapshot may have supplied the entry. Otherwise the learner's healthy period begins only now.
         if self._machine_of(leaver).applied_index < self._machine_of(others[0]).applied_index:
@@ -570,14 +572,14 @@ class _Procedure:
 
         def has_joined() -> bool:
             # Before it has applied its own addition, a member does not know that it is a learner.
-            node = cluster.nodes.get(name)
-            return node is not None and any(member.name == name for member in node.members())
+            replica = cluster.replicas.get(name)
+            return replica is not None and any(member.name == name for member in replica.members())
 
         await self._wait_until("a new member joins", name, has_joined)
         return name
 
     async def _remove_member(self, name: str) -> None:
-        member_id = self._cluster.nodes[name].member_id
+        member_id = self._cluster.replicas[name].member_id
         self._cluster.leave(name)
 
         async def remove() -> None:
@@ -626,7 +628,7 @@ class _Procedure:
                 await self._retry_until_success("a member serves writes", name, write)
 
     def _machine_of(self, name: str) -> Machine:
-        return self._cluster.nodes[name].machine
+        return self._cluster.replicas[name].machine
 
     def _rpc_client(self, names: Sequence[str]) -> RpcClient:
         urls = [self._cluster.client_url(name) for name in names]

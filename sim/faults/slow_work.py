@@ -22,7 +22,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.framing import ClientFraming
 from tercet.net.common.address import read_url
 from tercet.net.common.call import Client
-from tercet.net.node.apply import Applier
+from tercet.net.replica.apply import Applier
 from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import Connection, World
 
@@ -62,8 +62,8 @@ class _SlowApplier(Applier):
 
 async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> None:
     """Make the target wait ``amount`` ms before it applies the entries that have been committed."""
-    node = operator.cluster.nodes.get(task.target)
-    applier: Any = None if node is None else node.applier
+    replica = operator.cluster.replicas.get(task.target)
+    applier: Any = None if replica is None else replica.applier
     if type(applier) is not Applier:  # the member has never started, or another such fault is active
         return
     batch_end = 0  # the index of the last entry of the current batch
@@ -71,10 +71,10 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
 
     def is_due() -> bool:
         nonlocal batch_end, due_at
-        assert node is not None
+        assert replica is not None
         # The previous batch is applied. The entries that are committed now are the next one.
-        if node.applied_index >= batch_end:
-            batch_end = node.commit_index
+        if replica.applied_index >= batch_end:
+            batch_end = replica.commit_index
             due_at = operator.sim.now + task.fault.amount / 1000
         return task.ending or operator.sim.now >= due_at
 

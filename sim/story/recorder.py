@@ -20,7 +20,7 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, Entry, Role
 from tercet.core.trace import Raised
-from tercet.net.node.apply import Applier
+from tercet.net.replica.apply import Applier
 from tercet.net.server.diagnostics import recorder as diagnostics
 
 from ..checkers.raft_steps import RecordedStep, describe_step

@@ -63,6 +63,6 @@ def effect_check(fault: Fault, cluster: Cluster, nemesis: TestbedNemesis) -> Cal
         return lambda: any(isinstance(event, ElectionEvent) for event in events[event_count:])
     # A fault in the messages of a stopped member takes effect only if that member starts again.
     if kind.acts_on == "peer messages" and not cluster.sim.running(fault.targets[0]):
-        node = cluster.nodes.get(fault.targets[0])
-        return lambda: cluster.nodes.get(fault.targets[0]) is not node
+        replica = cluster.replicas.get(fault.targets[0])
+        return lambda: cluster.replicas.get(fault.targets[0]) is not replica
     return lambda: True

@@ -237,15 +237,15 @@ class TestbedNemesis(SimNemesis):
             return restart
         for leader in members:
             if leader.is_leader and leader.cluster_id == target.cluster_id and leader is not target:
-                cluster.nodes[leader.name].transfer_leadership(target.member_id)
+                cluster.replicas[leader.name].transfer_leadership(target.member_id)
                 return lambda: None
         return None
 
     def _restart_without_data(self, member: SimMember, *, cuts_power: bool) -> Heal | None:
         """Make an embedded member replace itself. Return None unless it and a quorum of the others run."""
-        if not member.is_running or member.node is None:
+        if not member.is_running or member.replica is None:
             return None
-        voters = {voter.id for voter in member.node.machine.members.voters()}
+        voters = {voter.id for voter in member.replica.machine.members.voters()}
         running = {other.member_id for other in self._cluster.registered.values() if other.is_running}
         if 2 * len((voters & running) - {member.member_id}) <= len(voters):
             return None

@@ -378,8 +378,8 @@ class SimulatedWorld:
     def _awaits_activation(self, definition: Definition) -> bool:
         if self.leader is None:
             return True
-        node = self._cluster.nodes[self.leader]
-        groups = node.machine.custom.groups
+        replica = self._cluster.replicas[self.leader]
+        groups = replica.machine.custom.groups
         unavailable = self._cluster.services[self.leader].rollout.unavailable_machines()
         if definition.name in unavailable or definition.name in stored_operations(groups):
             return False
@@ -388,12 +388,12 @@ class SimulatedWorld:
     async def _restart_member(self, name: str) -> None:
         """Restart a member, and wait until its new process serves clients or it has left the cluster."""
         cluster = self._cluster
-        old_node = cluster.nodes.get(name)
+        old_node = cluster.replicas.get(name)
         if self._sim.running(name):  # otherwise it starts when its fault ends
             self._sim.kill(name)
             cluster.start_one(name)
         while name in cluster.names:
-            has_restarted = cluster.nodes.get(name) is not old_node
+            has_restarted = cluster.replicas.get(name) is not old_node
             if has_restarted and cluster.parts[name].gate.is_open:
                 return
             await self._sim.sleep(_POLL_SECONDS)
@@ -517,7 +517,7 @@ class SimulatedWorld:
 
     def _fault_targets(self) -> tuple[str, ...]:
         """Return the names that a fault can have as its targets."""
-        members = (*self._cluster.nodes, LEADER) if self.members else ()
+        members = (*self._cluster.replicas, LEADER) if self.members else ()
         return tuple(dict.fromkeys((*members, *self.hosts, _TEST)))
 
     def run(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:

@@ -383,7 +383,7 @@ def test_excerpt_check_detects_a_modified_figure() -> None:
     "word",
     [
         "net/loops.py", "core/raft/steps/", "stepping.py", "core.raft.step.leap", "tercet.net.nowhere",
-        "net.node.limits.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
+        "net.replica.limits.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
         "tercet sing", "tercet lab dance", "tercet campaign lose", "make zoo", "python -m tests.tools sing",
     ],
 )  # fmt: skip
@@ -399,7 +399,7 @@ def test_name_check_detects_an_unknown_name_in_the_ours_column(word: str) -> Non
 
 @pytest.mark.parametrize("value", ["8191", "1 << 14"])
 def test_value_check_detects_a_wrong_number(value: str) -> None:
-    table = "| Name | Value |\n|---|---|\n| `net.node.limits.Limits.inbox_messages` | {} |\n"
+    table = "| Name | Value |\n|---|---|\n| `net.replica.limits.Limits.inbox_messages` | {} |\n"
     assert wrong_values(table.format("8192")) == wrong_values(table.format("1 << 13")) == []
     assert len(wrong_values(table.format(value))) == 1
 

@@ -26,12 +26,12 @@ async def settled(sim: SimWorld, cluster: Cluster) -> tuple[str, list[str]]:
     """Wait until all connections are stable. Return the leader and the followers."""
     await sim.sleep(2.5)
     leader = await leader_of(sim, cluster)
-    return leader, [name for name in sorted(cluster.nodes) if name != leader]
+    return leader, [name for name in sorted(cluster.replicas) if name != leader]
 
 
 async def seconds_until_elected(sim: SimWorld, cluster: Cluster, followers: list[str]) -> float:
     waited = 0.0
-    while not any(cluster.nodes[name].is_leader for name in followers):
+    while not any(cluster.replicas[name].is_leader for name in followers):
         assert waited < 10
         await sim.sleep(0.01)
         waited += 0.01
@@ -43,10 +43,10 @@ async def seconds_until_elected(sim: SimWorld, cluster: Cluster, followers: list
 def test_killed_leader_is_replaced_early_in_one_term(members: int, seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)
-        term = cluster.nodes[leader].term
+        term = cluster.replicas[leader].term
         sim.kill(leader)
         assert await seconds_until_elected(sim, cluster, followers) < 0.3
-        assert max(cluster.nodes[name].term for name in followers) == term + 1
+        assert max(cluster.replicas[name].term for name in followers) == term + 1
 
     in_cluster(test, members=members, seed=seed, **DEFAULTS)
 
@@ -76,7 +76,7 @@ def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)
-        term = cluster.nodes[leader].term
+        term = cluster.replicas[leader].term
         rng = random.Random(members)
         for _ in range(4):
             for _ in range(3):  # each reset doubles the delay before the next attempt to dial
@@ -85,7 +85,7 @@ def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
                     sim.network.reset_between(sim.hosts[name], sim.hosts[leader])
                 await sim.sleep(rng.uniform(0.1, 0.15))
             await sim.sleep(1.5)
-        assert {node.term for node in cluster.nodes.values()} == {term}
+        assert {replica.term for replica in cluster.replicas.values()} == {term}
 
     in_cluster(test, members=members, **DEFAULTS)
 
@@ -93,14 +93,14 @@ def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
 def test_followers_keep_a_connected_leader_whose_port_refuses_them() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)
-        changes = [cluster.nodes[name].leader_changes for name in followers]
+        changes = [cluster.replicas[name].leader_changes for name in followers]
         sim.hosts[leader].refuses = True
         for name in followers:
-            cluster.members[name].peers.peers[cluster.nodes[leader].member_id].channel.connection.close()  # type: ignore[attr-defined]
+            cluster.members[name].peers.peers[cluster.replicas[leader].member_id].channel.connection.close()  # type: ignore[attr-defined]
         await sim.sleep(0.3)
         sim.hosts[leader].refuses = False
         await sim.sleep(1.0)
-        assert [cluster.nodes[name].leader_changes for name in followers] == changes
+        assert [cluster.replicas[name].leader_changes for name in followers] == changes
 
     in_cluster(test, **DEFAULTS)
 
@@ -144,15 +144,15 @@ def test_no_write_fails_during_leadership_transfers() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def write(name: str) -> None:
             async with cluster.client(f"c-{name}", (url(name),)) as client:
-                term = cluster.nodes[name].term
-                while cluster.nodes[name].term < term + 3:
+                term = cluster.replicas[name].term
+                while cluster.replicas[name].term < term + 3:
                     await client.put(name.encode(), b"v")
 
         async with trio.open_nursery() as nursery:
-            for name in cluster.nodes:
+            for name in cluster.replicas:
                 nursery.start_soon(write, name)
             while nursery.child_tasks:
                 await sim.sleep(0.05)
-                cluster.nodes[await leader_of(sim, cluster)].transfer_leadership(0)
+                cluster.replicas[await leader_of(sim, cluster)].transfer_leadership(0)
 
     in_cluster(test, **DEFAULTS)

@@ -105,7 +105,7 @@ async def console(sim: SimWorld, cluster: Cluster, follower: str) -> None:
     world = sim.world_for(follower)
     view = json.loads(await cluster.services[follower].console.overview.gather(world))
     assert view["tolerated_failures"] == 1
-    assert await confirm_state(world.clock, cluster.nodes[follower])
+    assert await confirm_state(world.clock, cluster.replicas[follower])
 
 
 async def traffic_report(sim: SimWorld, cluster: Cluster, follower: str) -> None:
@@ -115,7 +115,7 @@ async def traffic_report(sim: SimWorld, cluster: Cluster, follower: str) -> None
 
 
 async def cluster_version_upgrade(sim: SimWorld, cluster: Cluster, follower: str) -> None:
-    await wait_until(sim, lambda: cluster.nodes[follower].machine.cluster_version == "3.7.0")
+    await wait_until(sim, lambda: cluster.replicas[follower].machine.cluster_version == "3.7.0")
 
 
 async def transfer_at_shutdown(sim: SimWorld, cluster: Cluster, follower: str) -> None:
@@ -151,7 +151,7 @@ async def start_after_data_loss(sim: SimWorld, cluster: Cluster, follower: str) 
 )
 def test_members_that_are_far_apart_support(check: Check) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        await wait_until(sim, lambda: cluster.nodes["n1"].machine.cluster_version == "3.6.0")
+        await wait_until(sim, lambda: cluster.replicas["n1"].machine.cluster_version == "3.6.0")
         move_apart(sim, cluster)
         machines = (definition_of(Counter),)
         follower = await restart_tuned(sim, cluster, machines=machines, reported_version="3.7.5")
@@ -163,12 +163,12 @@ def test_members_that_are_far_apart_support(check: Check) -> None:
 def test_leader_stays_if_every_fsync_is_slow() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         follower = await restart_tuned(sim, cluster)
-        term = cluster.nodes[follower].term
+        term = cluster.replicas[follower].term
         for name in cluster.names:
             sim.host(name).disk.sync_latency_ns = 5_000_000_000
         for _ in range(3):
             await keys_and_watches(sim, cluster, follower)
         await health_checks(sim, cluster, follower)
-        assert cluster.nodes[follower].term == term
+        assert cluster.replicas[follower].term == term
 
     in_cluster(test)

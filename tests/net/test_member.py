@@ -234,7 +234,7 @@ async def start_and_stop(settings: MemberConfig) -> list[str]:
         assert len(running.client_addresses) == len(settings.listen_client_urls)
         with trio.fail_after(90):
             await running.ready.wait()
-            while not running.node.machine.cluster_version:  # noqa: ASYNC110 - applied some time after the start
+            while not running.replica.machine.cluster_version:  # noqa: ASYNC110 - applied some time after the start
                 await trio.sleep(0.005)
         nursery.cancel_scope.cancel()
     return lines

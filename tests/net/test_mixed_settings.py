@@ -24,17 +24,17 @@ PROMISE_FILE = "/data/member/vote-promise"
 
 async def restart_with(sim: SimWorld, cluster: Cluster, name: str, **fields: Any) -> None:
     """Cut a member's power, and restart it with other settings."""
-    before = cluster.nodes[name]
+    before = cluster.replicas[name]
     cluster.reconfigure(name, **fields)
     sim.crash(name)
     sim.restart(name)
-    while cluster.nodes[name] is before:
+    while cluster.replicas[name] is before:
         await sim.sleep(0.01)
 
 
 async def make_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
     while (leader := await leader_of(sim, cluster)) != name:
-        cluster.nodes[leader].transfer_leadership(cluster.nodes[name].member_id)
+        cluster.replicas[leader].transfer_leadership(cluster.replicas[name].member_id)
         await sim.sleep(0.3)
 
 

@@ -192,13 +192,13 @@ class Run:
     ) -> None:
         self.sim, self.cluster, self.client, self.size = sim, cluster, client, size
         self.measuring = meter.measuring
-        self.node = cluster.nodes["n1"]
+        self.replica = cluster.replicas["n1"]
 
     async def store(self, kind: int, request_of: Callable[[int], Message]) -> None:
         """Apply ``size`` commands, numbered from 1, and wait for the backend."""
         results: list[object] = []
         for number in range(1, self.size + 1):
-            self.node.requests.propose(kind, request_of(number).SerializeToString(), results.append)
+            self.replica.requests.propose(kind, request_of(number).SerializeToString(), results.append)
         await self.sim.sleep(0.6)
         assert [isinstance(one, ApplyResult) and not one.error for one in results] == [True] * self.size
 
@@ -238,12 +238,14 @@ class Run:
             await self.sim.sleep(0.3)
         await add(self.client, "n2")
         self.cluster.join("n2", ["n1"])
-        await self.until(lambda: "n2" in self.cluster.nodes and self.cluster.nodes["n2"].applied_index > 5)
-        second = self.cluster.nodes["n2"]
+        await self.until(
+            lambda: "n2" in self.cluster.replicas and self.cluster.replicas["n2"].applied_index > 5
+        )
+        second = self.cluster.replicas["n2"]
         assert self.cluster.parts["n2"].committer.meta.base_index, "n2 must have needed a snapshot"
         await self.until(lambda: bool(self.cluster.leader()))
         await self.sim.sleep(2.5)  # a corruption check and a lease checkpoint
-        self.node.transfer_leadership(second.member_id)
+        self.replica.transfer_leadership(second.member_id)
         await self.until(lambda: second.is_leader)
         await self.sim.sleep(1)
 
@@ -286,8 +288,8 @@ async def leases(run: Run) -> None:
     with run.measuring():
         await run.call("Lease/LeaseLeases")
         await run.visit_everything()
-        assert len(run.node.machine.lessor) == run.size
-        await run.until(lambda: not run.node.machine.lessor)
+        assert len(run.replica.machine.lessor) == run.size
+        await run.until(lambda: not run.replica.machine.lessor)
 
 
 async def watchers(run: Run) -> None:
@@ -325,7 +327,7 @@ async def rows_and_timers(run: Run) -> None:
             await db.call(Shelf.store, number, end - trio.current_time())
 
     def row_count() -> int:
-        return sum(map(len, run.node.machine.custom.groups.values()))
+        return sum(map(len, run.replica.machine.custom.groups.values()))
 
     stored = row_count()
     with run.measuring():
@@ -374,6 +376,6 @@ def test_meter_finds_a_loop_over_all_leases() -> None:
     async def scenario(run: Run) -> None:
         await run.store(Command.LEASE_GRANT, lambda number: rpc.LeaseGrantRequest(ID=number, TTL=10))
         with run.measuring():
-            state_of(run.node.machine)
+            state_of(run.replica.machine)
 
     assert "core.etcd.convert.state_of" in growing(scenario)

@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from tercet.core.raft.types import SnapshotMeta
-from tercet.net.node.loop import RaftLoop
+from tercet.net.replica.loop import RaftLoop
 from tercet.sim.faults.catalog import Fault
 
 from tests.support.plugins.seeds import Scan
@@ -23,7 +23,7 @@ def test_replaced_state_is_freed_without_garbage_collection(
     original = RaftLoop._install
 
     async def install(self: RaftLoop, meta: SnapshotMeta) -> None:
-        before = weakref.ref(self._node.machine.auth)
+        before = weakref.ref(self._replica.machine.auth)
         await original(self, meta)
         kept.append(before() is not None)
 

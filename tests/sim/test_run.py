@@ -19,7 +19,7 @@ from tercet.jepsen_like.campaign import plan as plans
 from tercet.jepsen_like.campaign.choices import block_start
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
-from tercet.net.node.loop import RaftLoop
+from tercet.net.replica.loop import RaftLoop
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.options import parse_seeds
 from tercet.sim.run import Setup, run_simulation
@@ -93,7 +93,7 @@ def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     original: Callable[..., Any] = RaftLoop._iterate
 
     def turn(self: Any) -> None:
-        if self._node.applied_index > 50 and self._node.is_leader:
+        if self._replica.applied_index > 50 and self._replica.is_leader:
             raise ZeroDivisionError("planted")
         original(self)
 

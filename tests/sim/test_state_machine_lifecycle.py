@@ -90,7 +90,7 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
             cluster.join("n4", cluster.names)
             assert await db.call("till.sell", "tea 1", 50) == 3202
             await converge(sim, cluster)
-        rows = [list(node.machine.custom.rows()) for node in cluster.nodes.values()]
+        rows = [list(replica.machine.custom.rows()) for replica in cluster.replicas.values()]
         assert len(rows) == 4 and rows.count(rows[0]) == 4
 
     in_cluster(main, seed=7, machines=(definition_of(Till),), **SHORT_LOG)
@@ -199,7 +199,7 @@ def test_leader_pauses_after_a_rejected_proposal(monkeypatch: pytest.MonkeyPatch
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
         await sim.sleep(10)
-        leader = next(name for name, node in cluster.nodes.items() if node.is_leader)
+        leader = next(name for name, replica in cluster.replicas.items() if replica.is_leader)
         async with tercet.connect(Cluster.client_url(leader)) as db:
             await db.call(Layaway.sell, "tea", 0)
             await sim.sleep(0.3)

@@ -70,7 +70,7 @@ class Upgrade:
     async def settled_versions(self) -> set[int]:
         """Leave time for an election and several polls; return the versions of the running members."""
         await self.sim.sleep(6.0)
-        nodes = self.cluster.nodes
+        nodes = self.cluster.replicas
         return {nodes[name].machine.apply_version.active for name in nodes if self.sim.running(name)}
 
     async def upgrade_all(self) -> None:
@@ -145,13 +145,13 @@ def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch:
     monkeypatch.setitem(apply_version.INTRODUCED_IN, Command.DOWNGRADE, NEW)
 
     async def body(client: RpcClient) -> None:
-        node = upgrade.cluster.nodes["n1"]
-        before = node.commit_index
+        replica = upgrade.cluster.replicas["n1"]
+        before = replica.commit_index
         results: list[ApplyResult | RpcError] = []
-        node.requests.propose(Command.DOWNGRADE, b"", results.append)
+        replica.requests.propose(Command.DOWNGRADE, b"", results.append)
         with pytest.raises(RpcError, match=f"requires apply version {NEW}") as raised:
-            await node.requests.propose_and_wait(Command.DOWNGRADE, b"")
-        assert results == [raised.value] and node.commit_index == before
+            await replica.requests.propose_and_wait(Command.DOWNGRADE, b"")
+        assert results == [raised.value] and replica.commit_index == before
 
     upgrade.run(body)
 
@@ -162,11 +162,11 @@ def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.Monk
 
     async def body(client: RpcClient) -> None:
         await upgrade.upgrade_all()
-        serving = upgrade.cluster.nodes["n3"]
+        serving = upgrade.cluster.replicas["n3"]
         await upgrade.use_old_build(client)
         upgrade.restart("n3")
         await upgrade.settled_versions()
-        assert upgrade.cluster.nodes["n3"] is serving, "the older build must not get as far as serving"
+        assert upgrade.cluster.replicas["n3"] is serving, "the older build must not get as far as serving"
         upgrade.use_build(NEW)
         upgrade.restart("n3")
         assert await upgrade.settled_versions() == {NEW} and upgrade.sim.running("n3")
@@ -190,7 +190,9 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         await upgrade.use_old_build(client)
         upgrade.cluster.join("n4", upgrade.cluster.names)
         await upgrade.settled_versions()
-        assert upgrade.cluster.nodes["n4"].machine.revision == 1, "no write after the activation is applied"
+        assert upgrade.cluster.replicas["n4"].machine.revision == 1, (
+            "no write after the activation is applied"
+        )
         upgrade.use_build(NEW)
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}

@@ -33,7 +33,7 @@ _AREAS: Final[Mapping[str, str]] = {
     "net/statemachine/models.py": "class definitions",
     "core/raft/snapshot.py net/peers/snapshot*": "snapshots",
     "core/raft/initial_state.py core/wal/reader.py net/startup/recovery.py */startup_gate.py": "recovery",
-    "core/raft/* net/node/*": "Raft",
+    "core/raft/* net/replica/*": "Raft",
     "core/wal/* core/mvcc/* core/backend_schema.py net/storage/*": "storage",
     "core/machine*.py core/group.py net/statemachine/* net/server/*machine*": "state machines",
     "net/client/*": "client",

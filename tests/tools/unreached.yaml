@@ -64,23 +64,23 @@ core/wal/reader.py:
   recover: Members feed one segment at a time.
 core/wal/record.py:
   _choose_mask: No value has a sector of zeros and also a sector of ones.
-net/node/apply.py:
+net/replica/apply.py:
   Applier.clear_queue: A snapshot must arrive between two steps of one large entry, which is rare.
   Applier.apply_chunk: A member always has an observer.
   Applier._charge_puts: A member always has an observer.
-net/node/cooperative.py:
+net/replica/cooperative.py:
   restarting: A snapshot must be installed between two steps of one long read, which is rare.
-net/node/inbox.py:
+net/replica/inbox.py:
   Inbox.deliver: The inbox is larger than what can be in flight to one member.
-net/node/loop.py:
+net/replica/loop.py:
   RaftLoop.run: The simulator records every step.
   RaftLoop._step: The simulator records every step.
   RaftLoop._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
   RaftLoop._stall: Only the failpoints of real members return a delay. The simulator stalls the host instead.
   RaftLoop._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
-net/node/node.py:
-  Node.match_index: The leader or the learner must change during a promotion, which is rare.
-net/node/requests.py:
+net/replica/replica.py:
+  Replica.match_index: The leader or the learner must change during a promotion, which is rare.
+net/replica/requests.py:
   Requests.propose: All members have one apply version.
   Requests._register: No membership change has a grpc-timeout.
   Requests.read_index: A member stops serving before its node stops.
@@ -88,12 +88,12 @@ net/node/requests.py:
   Requests._rejection: A request above --max-request-bytes costs too much CPU time on the simulated network.
   Requests.propose_change: A membership change must reach a member that is busy or far behind, which is rare.
   Requests.propose_internal: A background task must propose while its member shuts down, which is rare.
-net/node/peer_calls.py:
+net/replica/peer_calls.py:
   PeerCalls.serve: All members run one build, so they know the same calls.
-net/node/persist.py:
+net/replica/persist.py:
   Persister.enqueue: Every record of a member has a hard state.
   SnapshotInstaller.run: A WAL write must still be pending when an installation begins, which few runs draw.
-net/node/proposal_queue.py:
+net/replica/proposal_queue.py:
   proposer_of: No member proposes a malformed command.
 net/peers/snapshot_receive.py:
   SnapshotReceiver._receive: No peer violates the protocol.

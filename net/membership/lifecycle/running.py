@@ -25,8 +25,8 @@ from ...common.quorum_advice import LOST_QUORUM_ADVICE
 from ...common.safeguards import Safeguard
 from ...common.tasks import in_background
 from ...config.member_config import MemberConfig
-from ...node.future import wait_applied
 from ...peers.transport import Peers
+from ...replica.future import wait_applied
 from ...server.health_monitor import HealthMonitor
 from ...server.parts import MemberParts
 from ...world import World
@@ -66,25 +66,27 @@ class Lifecycle:
         self.is_leaving = False
         self._world = world
         self._config = config
-        self._node = parts.node
+        self._replica = parts.replica
         self._calls = parts.peer_calls
         self._peers = peers
         self._health_monitor = health_monitor
         self._checks_address = Safeguard.STORED_ADDRESS.is_enabled(world.environment)
         self._is_removal_final = is_removal_final
-        self._inquirer = Inquirer(world, config, parts.node.member_id)
+        self._inquirer = Inquirer(world, config, parts.replica.member_id)
         self._calls.register(_APPLY_METHOD, self._decide_application)
         self._calls.register(_LEAVE_METHOD, self._decide_departure)
 
     def _report(self, sender: int = 0) -> NodeReport:
-        node = self._node
-        report = empty_report(self._config, node.member_id)
+        replica = self._replica
+        report = empty_report(self._config, replica.member_id)
         return msgspec.structs.replace(
-            with_data(report, node.cluster_id, node.guard.claim, node.machine.members, node.state.log),
-            members_index=node.applied_index,
-            revision=node.machine.store.revision,
+            with_data(
+                report, replica.cluster_id, replica.guard.claim, replica.machine.members, replica.state.log
+            ),
+            members_index=replica.applied_index,
+            revision=replica.machine.store.revision,
             is_running=True,
-            has_leader=node.has_leader,
+            has_leader=replica.has_leader,
             has_removed_sender=self._is_removal_final(sender),
         )
 
@@ -101,13 +103,13 @@ class Lifecycle:
 
     async def run(self) -> None:
         """Query the peers whenever there is no leader. Raises ``BootstrapError`` if the member has moved."""
-        node = self._node
+        replica = self._replica
         was_leaderless = False  # at the previous poll; a single one could fall into an ordinary election
         while True:
             await self._world.clock.sleep(QUIET_SECONDS)
-            if not node.leader_id and not node.is_stopping:
+            if not replica.leader_id and not replica.is_stopping:
                 await self._find_cluster(lacks_quorum=was_leaderless)
-            was_leaderless = not node.leader_id
+            was_leaderless = not replica.leader_id
 
     async def _find_cluster(self, *, lacks_quorum: bool) -> None:
         own = self._report()
@@ -117,31 +119,31 @@ class Lifecycle:
                 continue
             # Raft's connections do not report a removal if this member knows none of the present members.
             if node.has_removed_sender:
-                self._node.removal.confirm()
+                self._replica.removal.confirm()
                 return
             # This member has started while it was cut off, so it has missed an update of its address.
             decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
             is_ahead = node.has_leader and node.members_index > own.last_index
-            if isinstance(decision, Wait) and is_ahead and not self._node.leader_changes:
+            if isinstance(decision, Wait) and is_ahead and not self._replica.leader_changes:
                 raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
         for url, claim in lifecycle.competing_claims(own, reports).items():
-            self._node.guard.on_claim_at(url, claim)
-        if not self._node.leader_id:
+            self._replica.guard.on_claim_at(url, claim)
+        if not self._replica.leader_id:
             problems = ["this member has no leader", *lifecycle.address_problems(own, reports)]
             await self._inquirer.wait(Wait("; ".join(problems), lacks_quorum))
 
     async def publish_address(self) -> None:
         """Store this member's new scheme, or its new address if it is the only member."""
-        node = self._node
+        replica = self._replica
         url = self._config.peers[self._config.name]
-        while (stored := node.machine.members.get(node.member_id)) and url not in stored.peer_urls:
+        while (stored := replica.machine.members.get(replica.member_id)) and url not in stored.peer_urls:
             is_move = not lifecycle.has_address(stored.peer_urls, url)
-            if is_move and len(node.members()) > 1 and self._checks_address:
+            if is_move and len(replica.members()) > 1 and self._checks_address:
                 return  # an operator has updated the address since this member started
             updated = msgspec.structs.replace(stored, peer_urls=(url,))
-            payload = conditional_change(MemberCommand.UPDATE, updated, node.machine.members.digest())
+            payload = conditional_change(MemberCommand.UPDATE, updated, replica.machine.members.digest())
             try:
-                await node.requests.propose_and_wait(MemberCommand.UPDATE, payload)
+                await replica.requests.propose_and_wait(MemberCommand.UPDATE, payload)
             except RpcError as error:
                 await self._inquirer.wait(Wait(error.message))
 
@@ -153,9 +155,9 @@ class Lifecycle:
             OutcomeUnknown: It may have been removed.
         """
         self.is_leaving = True
-        node = self._node
+        replica = self._replica
         clock = self._world.clock
-        request = rpc.MemberRemoveRequest(ID=node.member_id).SerializeToString()
+        request = rpc.MemberRemoveRequest(ID=replica.member_id).SerializeToString()
         reason = "no response"
         open_requests = 0  # those that may have taken effect
 
@@ -165,8 +167,8 @@ class Lifecycle:
             # With repeated transfers, two leaving members would pass the leadership back and forth. Each new
             # term invalidates the snapshot that a third voter must install before either of them may leave.
             has_tried_transfer = False
-            while not node.removal.noticed.is_set():
-                if node.is_leader and len(node.machine.members.voters()) > 1 and not has_tried_transfer:
+            while not replica.removal.noticed.is_set():
+                if replica.is_leader and len(replica.machine.members.voters()) > 1 and not has_tried_transfer:
                     has_tried_transfer = True
                     with suppress(RpcError):  # without the transfer, the failover is only slower
                         await self._calls.serve("member/step-aside", request)
@@ -181,11 +183,11 @@ class Lifecycle:
 
         with clock.timeout(LEAVE_TIMEOUTS * self._config.request_timeout) as scope:
             async with in_background(request_removal):
-                while not node.removal.confirmed.is_set():
-                    if node.is_leader and len(node.machine.members.voters()) == 1:
-                        if node.machine.members.removed:  # one that has just left needs the confirmation
+                while not replica.removal.confirmed.is_set():
+                    if replica.is_leader and len(replica.machine.members.voters()) == 1:
+                        if replica.machine.members.removed:  # one that has just left needs the confirmation
                             await clock.sleep(2 * self._config.peer_timeout)
-                        if len(node.machine.members.voters()) == 1:  # no learner was promoted meanwhile
+                        if len(replica.machine.members.voters()) == 1:  # no learner was promoted meanwhile
                             kept = f"it keeps the only copy of the data in {self._config.data_dir}"
                             self._world.probe.log("warn", "the last voter cannot leave", reason=kept)
                             break
@@ -194,9 +196,9 @@ class Lifecycle:
             return
         name = self._config.name
         reason = self._config.complete_advice(reason)
-        if not node.leader_id:
+        if not replica.leader_id:
             reason += f"; {LOST_QUORUM_ADVICE}"
-        if open_requests or node.removal.noticed.is_set():
+        if open_requests or replica.removal.noticed.is_set():
             raise OutcomeUnknown(f"{name} may not have left, so keep its data and start it again: {reason}")
         raise Rejected(f"{name} is still a member: {reason}")
 
@@ -238,9 +240,9 @@ class Lifecycle:
         return b""
 
     def _membership_as_leader(self) -> tuple[NodeReport, bytes]:
-        if not self._node.is_leader:
+        if not self._replica.is_leader:
             raise rpc_errors.NOT_LEADER.fresh()
-        return self._report(), self._node.machine.members.digest()
+        return self._report(), self._replica.machine.members.digest()
 
     async def _is_absent(self, member: MemberView) -> bool:
         """Return whether a member has long had no connection, and responds at none of its addresses."""
@@ -263,4 +265,4 @@ class Lifecycle:
             return
         self._membership_as_leader()  # the new leader may reach a member that a deposed one could not
         payload = conditional_change(decision.command, decision.member, digest)
-        await wait_applied(partial(self._node.requests.propose_change, decision.command, payload))
+        await wait_applied(partial(self._replica.requests.propose_change, decision.command, payload))

@@ -22,8 +22,8 @@ from tercet.core.rpc_errors import RpcError
 
 from ...common.compatibility import Behavior
 from ...common.wakeup import WaitList
-from ...node.future import wait_for
-from ...node.node import Node
+from ...replica.future import wait_for
+from ...replica.replica import Replica
 from ...telemetry.request_record import RequestRecord
 from ...world import Clock
 from .tokens import SWEEP_SECONDS, TokenProvider
@@ -49,7 +49,7 @@ class Authenticator:
 
     def __init__(
         self,
-        node: Node,
+        replica: Replica,
         tokens: TokenProvider,
         clock: Clock,
         behavior: Behavior,
@@ -57,7 +57,7 @@ class Authenticator:
         client_cert_auth: bool,
         on_invalid_token: Callable[[Credentials], None],
     ) -> None:
-        """Subscribe to the node, to notice changes of the permissions.
+        """Subscribe to the replica, to notice changes of the permissions.
 
         Args:
             client_cert_auth: Whether the certificate identifies a caller without a token.
@@ -65,27 +65,27 @@ class Authenticator:
         """
         self.behavior = behavior
         self._on_invalid_token = on_invalid_token
-        self._node = node
+        self._replica = replica
         self._tokens = tokens
         self._clock = clock
         self._client_cert_auth = client_cert_auth
         self._changed = WaitList()
         self._last_version = self.permissions_version
-        node.on_applied.append(self._on_applied)
-        node.on_installed.append(lambda _: self._on_applied())
+        replica.on_applied.append(self._on_applied)
+        replica.on_installed.append(lambda _: self._on_applied())
 
     @property
     def auth(self) -> AuthStore:
         """The users and roles, as far as this member has applied the log."""
-        return self._node.machine.auth
+        return self._replica.machine.auth
 
     @property
     def permissions_version(self) -> int:
         """A value that changes whenever permissions may have changed; 0 while auth is disabled."""
-        return self._node.machine.auth.active_revision
+        return self._replica.machine.auth.active_revision
 
     def _on_applied(self) -> None:
-        version = self._node.machine.auth.active_revision
+        version = self._replica.machine.auth.active_revision
         if version != self._last_version:
             self._last_version = version
             self._changed.wake()
@@ -104,12 +104,12 @@ class Authenticator:
     def token_is_ahead(self, call: Credentials) -> bool:
         """Return whether the caller's token names an entry that this member has not applied yet."""
         token = _token_of(call.metadata)
-        return token is not None and self._tokens.index_of(token) > self._node.applied_index
+        return token is not None and self._tokens.index_of(token) > self._replica.applied_index
 
     async def authenticate(self, call: Credentials) -> Identity:
         """Like ``identify``, but first wait for a read index if ``token_is_ahead``."""
         if self.token_is_ahead(call):
-            await wait_for(self._node.requests.read_index)
+            await wait_for(self._replica.requests.read_index)
         return self.identify(call)
 
     def identify(self, call: Credentials) -> Identity:
@@ -121,7 +121,7 @@ class Authenticator:
         Raises:
             RpcError: INVALID_AUTH_TOKEN.
         """
-        auth = self._node.machine.auth
+        auth = self._replica.machine.auth
         token = _token_of(call.metadata)
         if token is None:
             uses_certificates = auth.enabled and self._client_cert_auth
@@ -141,7 +141,7 @@ class Authenticator:
 
     def is_known(self, metadata: Mapping[str, str], common_name: str) -> bool:
         """Return whether auth is disabled, or the applied state accepts these credentials of a request."""
-        auth = self._node.machine.auth
+        auth = self._replica.machine.auth
         if not auth.enabled:
             return True
         token = _token_of(metadata)
@@ -151,7 +151,7 @@ class Authenticator:
 
     def require(self, user: Identity, check: Check) -> None:
         """Raise the error of ``check``, if there is one."""
-        if error := check(self._node.machine.auth, user):
+        if error := check(self._replica.machine.auth, user):
             raise error.fresh()
 
     def renew(self, user: Identity, call: Credentials) -> Identity:

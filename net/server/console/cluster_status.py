@@ -14,8 +14,8 @@ import msgspec
 import trio
 
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
-from tercet.net.node.node import Node
-from tercet.net.node.reports import ReportQuery
+from tercet.net.replica.replica import Replica
+from tercet.net.replica.reports import ReportQuery
 from tercet.net.world import World
 
 from ..health_monitor import HealthMonitor
@@ -69,8 +69,8 @@ class Overview:
 
     PENDING_WORK = ("_lock",)
 
-    def __init__(self, node: Node, health_monitor: HealthMonitor) -> None:
-        self._node = node
+    def __init__(self, replica: Replica, health_monitor: HealthMonitor) -> None:
+        self._replica = replica
         self._health_monitor = health_monitor
         self._cached_json = b""
         self._cached_until = 0.0
@@ -87,9 +87,9 @@ class Overview:
 
     async def _query_all(self) -> ClusterView:
         """Gather the members' reports, and return the view that follows from them."""
-        node = self._node
+        replica = self._replica
         # Members that have not started have no name, and come last.
-        members = sorted(node.members(), key=lambda member: (not member.name, member.name, member.id))
+        members = sorted(replica.members(), key=lambda member: (not member.name, member.name, member.id))
         reports = await self._health_monitor.gather(ReportQuery(with_details=True, with_load=True))
         health = self._health_monitor.health_from(reports)
         # A relayed report has no details, so the page shows that this member does not reach its sender.
@@ -97,7 +97,7 @@ class Overview:
         leader = f"{health.leader:x}" if health.leader else ""
         # Show the leader's term. A member that follows no leader, or another one, may be in a different term.
         terms = [state["term"] for state in states.values() if state["leader"] == leader]
-        term = max(terms, default=node.durable_term)
+        term = max(terms, default=replica.durable_term)
         member_views = [
             MemberView(
                 id=f"{member.id:x}",
@@ -107,16 +107,16 @@ class Overview:
                 learner=member.is_learner,
                 state=states.get(member.id),
                 problem=health.problems.get(member.id, ""),
-                alarms=[alarm.name for alarm in node.alarms if alarm.member == member.id],
+                alarms=[alarm.name for alarm in replica.alarms if alarm.member == member.id],
             )
             for member in members
         ]
         return ClusterView(
-            cluster=f"{node.cluster_id:x}",
-            responder=f"{node.member_id:x}",
+            cluster=f"{replica.cluster_id:x}",
+            responder=f"{replica.member_id:x}",
             leader=leader,
             term=term,
-            auth=node.machine.auth.enabled,
+            auth=replica.machine.auth.enabled,
             tolerated_failures=health.tolerated_failures,
             summary=health.summary,
             members=member_views,

@@ -87,14 +87,14 @@ class Console:
         recorder: RequestRecorder,
         create_player: Callable[[], Player] | None,
     ) -> None:
-        """Register the peer call handlers, even if the console is disabled. Create only one per node."""
+        """Register the peer call handlers, even if the console is disabled. Create only one per member."""
         self._recorder = recorder
-        self._node = parts.node
+        self._replica = parts.replica
         self._peer_calls = parts.peer_calls
         self._authenticator = authenticator
         self._enabled = config.enable_ui
         self._has_v2 = config.enable_v2
-        self.overview = Overview(parts.node, health_monitor)
+        self.overview = Overview(parts.replica, health_monitor)
         self._recordings = Recordings(world, parts)
         self._create_player = create_player  # None if no player is available
         self._player_instance: Player | None = None
@@ -148,8 +148,10 @@ class Console:
 
     async def _status(self, world: World, request: Request) -> Response:
         """Return a ``ReadStatus``."""
-        is_current = await confirm_state(world.clock, self._node)
-        status = read_status(self._node, self._user_of(request), is_current=is_current, has_v2=self._has_v2)
+        is_current = await confirm_state(world.clock, self._replica)
+        status = read_status(
+            self._replica, self._user_of(request), is_current=is_current, has_v2=self._has_v2
+        )
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(status))
 
     async def _leases(self, world: World, request: Request) -> Response:
@@ -160,10 +162,10 @@ class Console:
         user = self._user_of(request)
 
         def may_read(key: bytes) -> bool:
-            auth = self._node.machine.auth
+            auth = self._replica.machine.auth
             return not auth.enabled or auth.permits(user, key, b"", READ)
 
-        summary = await summarize_leases(self._node, may_read, int(limit))
+        summary = await summarize_leases(self._replica, may_read, int(limit))
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(summary))
 
     def _static_file(self, world: World, request: Request) -> Response:
@@ -215,12 +217,12 @@ class Console:
             target = int(payload, 16)
         except ValueError:
             target = 0  # no member has this ID
-        transferee = self._node.machine.members.get(target)
-        if not self._node.is_leader:
+        transferee = self._replica.machine.members.get(target)
+        if not self._replica.is_leader:
             raise rpc_errors.NOT_LEADER.fresh()
         if transferee is None or transferee.is_learner:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.fresh()
-        self._node.transfer_leadership(target)
+        self._replica.transfer_leadership(target)
         return b""
 
 

@@ -106,11 +106,11 @@ class _MemberRecording:
 
 
 class Recordings:
-    """The recordings of all members. Create one per node: it registers a peer call handler."""
+    """The recordings of all members. Create one per member: it registers a peer call handler."""
 
     def __init__(self, world: World, parts: MemberParts) -> None:
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._parts = parts
         self._by_member: dict[int, _MemberRecording] = {}
         parts.peer_calls.register(RECORDING, self._serve_recording)
@@ -127,7 +127,7 @@ class Recordings:
 
     async def gather(self) -> tuple[str, Trace]:
         """Return a mark that changes whenever the trace does, and the trace."""
-        members = self._node.members()
+        members = self._replica.members()
         async with trio.open_nursery() as nursery:
             for member in members:
                 recording = self._by_member.setdefault(member.id, _MemberRecording())
@@ -146,11 +146,11 @@ class Recordings:
         sent_ns = self._now_ns()
         payload = b"%d" % cached.count
         try:
-            if member_id == self._node.member_id:
+            if member_id == self._replica.member_id:
                 response = await self._serve_recording(payload)
             else:
                 response = await self._parts.peer_calls.call_member(
-                    member_id, RECORDING, payload, report_timeout(self._node, peer_timeouts=2)
+                    member_id, RECORDING, payload, report_timeout(self._replica, peer_timeouts=2)
                 )
             cached.merge(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
         except (RpcError, msgspec.DecodeError):

@@ -15,8 +15,8 @@ import msgspec
 import trio
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Clock
 
 from ..report_timeout import report_timeout
@@ -62,27 +62,27 @@ class _ScannedLease(NamedTuple):
     first_key: bytes
 
 
-async def confirm_state(clock: Clock, node: Node) -> bool:
-    """Wait until the node has applied all acknowledged writes. Return False if no quorum confirms that."""
-    if not node.leader_id:
+async def confirm_state(clock: Clock, replica: Replica) -> bool:
+    """Wait until the replica has applied all acknowledged writes. Return False if no quorum confirms that."""
+    if not replica.leader_id:
         return False
     is_confirmed = False
-    with clock.timeout(report_timeout(node)), suppress(RpcError):
-        await wait_for(node.requests.read_index)
+    with clock.timeout(report_timeout(replica)), suppress(RpcError):
+        await wait_for(replica.requests.read_index)
         is_confirmed = True
     return is_confirmed
 
 
-def read_status(node: Node, user: str, *, is_current: bool, has_v2: bool) -> ReadStatus:
-    """Return the node's position and the ranges that ``user`` may read."""
+def read_status(replica: Replica, user: str, *, is_current: bool, has_v2: bool) -> ReadStatus:
+    """Return the replica's position and the ranges that ``user`` may read."""
     # A grant for the empty key ends at b"\0". It contains no key, but the API would read that as unbounded.
-    intervals = [(start, end) for start, end in node.machine.auth.readable(user) if end != b"\0"]
+    intervals = [(start, end) for start, end in replica.machine.auth.readable(user) if end != b"\0"]
     # The API writes an unbounded start or end as b"\0".
     ranges = [(start or b"\0", end or b"\0") for start, end in intervals]
-    return ReadStatus(is_current, str(node.machine.revision), str(node.applied_index), has_v2, ranges)
+    return ReadStatus(is_current, str(replica.machine.revision), str(replica.applied_index), has_v2, ranges)
 
 
-async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit: int) -> LeaseSummary:
+async def summarize_leases(replica: Replica, may_read: Callable[[bytes], bool], limit: int) -> LeaseSummary:
     """Scan all leases, and list up to ``limit`` of them and of the locks and elections.
 
     By the convention of etcd's recipes, a key ``NAME/ID`` that is attached to the lease with that hexadecimal
@@ -93,7 +93,7 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
     leases: list[_ScannedLease] = []
     queue_names: set[bytes] = set()
     visits_in_step = 0
-    for lease in list(node.machine.lessor):
+    for lease in list(replica.machine.lessor):
         # Clients differ in how they format a negative ID.
         contender_suffixes = (b"/%x" % lease.id, b"/%x" % (lease.id % 2**64))
         keys = list(lease.keys)

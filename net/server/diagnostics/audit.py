@@ -24,7 +24,7 @@ from tercet.core.v2.values import Expiry
 from tercet.core.wire.proto import machines_pb2
 from tercet.net.client.rpc.errors import rpc_error
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.telemetry.request_record import RequestRecord
 from tercet.net.world import World
 
@@ -64,18 +64,18 @@ _CALL_MANY: Final = MACHINES + "CallMany"
 
 
 class AuditLog:
-    """The audit log of one member, and the ``ProposalObserver`` of its node."""
+    """The audit log of one member, and the ``ProposalObserver`` of its replica."""
 
     def __init__(
-        self, world: World, node: Node, config: MemberConfig, user_of: Callable[[RequestRecord], str]
+        self, world: World, replica: Replica, config: MemberConfig, user_of: Callable[[RequestRecord], str]
     ) -> None:
-        """Start observing the node's proposals. Lines reach the file while ``queue.writing`` is entered.
+        """Start observing the replica's proposals. Lines reach the file while ``queue.writing`` is entered.
 
         Args:
             user_of: Returns the user of a record.
         """
         self.queue = AuditQueue(world, config.audit_log)
-        self._node = node
+        self._replica = replica
         self._user_of = user_of
         self._query_methods = {
             (definition.name, method.name)
@@ -86,7 +86,7 @@ class AuditLog:
         # By the sequence number of a proposal: its request while that waits, and then its user and address.
         self._open_requests: dict[int, RequestRecord] = {}
         self._clients_of_ended_requests: OrderedDict[int, tuple[str, str]] = OrderedDict()
-        node.observe_proposals(self)
+        replica.observe_proposals(self)
 
     def on_proposed(self, sequence: int, origin: object) -> None:
         """Remember which request has caused the proposal with this sequence number."""
@@ -111,7 +111,7 @@ class AuditLog:
         user = user or shortened(command.user)
         line = self._new_line(user, address, result.revision, result_of("", result.error))
         line.replayed = (
-            result.sequence < self._node.requests.first_sequence
+            result.sequence < self._replica.requests.first_sequence
         )  # proposed before the last restart
         # The size is an estimate: until they are encoded, the lines keep both the command and its result.
         held_bytes = 2 * len(entry.data)
@@ -156,7 +156,7 @@ class AuditLog:
     def _without_refreshed_keys(self, command: LoggedCommand) -> LoggedCommand:
         """Remove from an applied v2 expiry the keys that it has kept, because their TTL had changed."""
         expiry = msgspec.msgpack.decode(command.payload, type=Expiry)
-        tree = self._node.machine.v2.tree
+        tree = self._replica.machine.v2.tree
         removed = tuple((path, expiration) for path, expiration in expiry.nodes if path not in tree.nodes)
         return command._replace(payload=msgspec.msgpack.encode(Expiry(expiry.now, removed)))
 
@@ -169,14 +169,14 @@ class AuditLog:
         user = self._user_of(record)
         if self._open_requests.pop(record.sequence, None) is not None:  # its entry may yet be applied
             self._remember_client(record, user)
-        revision = self._node.machine.revision
+        revision = self._replica.machine.revision
         line = self._new_line(user, record.remote, revision, result_of(path, error))
         lines = self._request_lines(line, path, record.message, response)
         held_bytes = len(record.message) + sum(map(len, response))
         is_anonymous = not user or path == AUTHENTICATE  # a failed login can claim any name
         is_rejected = error is not None and isinstance(rpc_error(error.code, error.message), RpcRejected)
         # A client without credentials must not get long lines by letting its requests time out.
-        if is_rejected or (is_anonymous and self._node.machine.auth.enabled):
+        if is_rejected or (is_anonymous and self._replica.machine.auth.enabled):
             self.queue.add_rejected(_as_short_line(lines), held_bytes, is_anonymous=is_anonymous)
         else:
             self.queue.add_lazily(lines, held_bytes)

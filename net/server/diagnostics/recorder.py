@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.services import METHODS
 from tercet.net.common.call import UnaryCall
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Credentials, display_name
 from tercet.net.server.auth.tokens import TokenProvider
 from tercet.net.telemetry.request_record import RecordedCall, RequestRecord
@@ -46,7 +46,7 @@ _SLOW_ENTRY: Final = "apply request took too long"
 class RequestRecorder:
     """The diagnostics of one member's requests. The member must serve requests inside ``running``."""
 
-    def __init__(self, world: World, node: Node, config: MemberConfig, tokens: TokenProvider) -> None:
+    def __init__(self, world: World, replica: Replica, config: MemberConfig, tokens: TokenProvider) -> None:
         """Set up the diagnostics that ``config`` enables."""
         #: The unary methods whose calls must pass through ``wrap``. The set is changed in place.
         self.paths: set[str] = set()
@@ -56,7 +56,7 @@ class RequestRecorder:
         self._now = world.clock.monotonic
         self._config = config
         self._name_of = partial(display_name, tokens)
-        self._audit = AuditLog(world, node, config, self._user_of) if config.audit_log else None
+        self._audit = AuditLog(world, replica, config, self._user_of) if config.audit_log else None
         self._spans: SpanExporter | None = None
         self._logs_requests = False
         self._on_end = self.end  # bound once, and not for each call

@@ -1,7 +1,7 @@
 """Write coalescing: one write per dirty connection per loop iteration.
 
 A response only appends to its connection's output buffer, and the first one adds the connection to ``dirty``.
-The reader calls ``flush`` after each read, and the node's loop after each batch. Stream tasks, hundreds of
+The reader calls ``flush`` after each read, and the Raft loop after each batch. Stream tasks, hundreds of
 which may run in one iteration, call ``request`` instead, so that a single flush follows them all.
 """
 

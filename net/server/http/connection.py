@@ -19,12 +19,12 @@ from tercet.core.wire.services import Method
 from tercet.net.common.request_memory import IsAuthenticated
 from tercet.net.common.tasks import in_background
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Connection, World
 
 from ...common.call import Methods, UnaryHandler
 from ...connections.handler_errors import Http1Handler, isolate_errors, status_of
-from ...node.startup_gate import StartupGate
+from ...replica.startup_gate import StartupGate
 from ..gateway.calls import LineWriter
 from ..gateway.errors import ErrorFormat, ErrorResponse, GatewayFailure
 from ..gateway.gateway import PARSE_INLINE_BYTES, Gateway, encode_chunked, encode_small
@@ -55,7 +55,7 @@ _SUCCESS_LINES: Final = encode_headers(_SUCCESS)
 
 
 def make_http1_handler(
-    node: Node,
+    replica: Replica,
     config: MemberConfig,
     methods: Methods | None,
     v2: V2Handlers | None = None,
@@ -67,7 +67,7 @@ def make_http1_handler(
     """Return the handler for HTTP/1.1 connections.
 
     Args:
-        node: The member's node.
+        replica: The member's replica.
         config: The member's configuration.
         methods: The services behind the gateway. None selects the peer port's handler, which serves only the
             version, the member list and the member's health report.
@@ -77,13 +77,13 @@ def make_http1_handler(
         health_monitor: Supplies that report and the metrics of the cluster's health. None omits them.
         notices: What the health checks report about the other components.
     """
-    handlers = Handlers(node, config, methods, v2, gate, durations, health_monitor, notices)
+    handlers = Handlers(replica, config, methods, v2, gate, durations, health_monitor, notices)
     is_authenticated = _authenticate_nobody if methods is None else methods.is_authenticated
     return make_router_handler(handlers, inline=v2, gate=gate, is_authenticated=is_authenticated)
 
 
 def make_metrics_handler(
-    node: Node,
+    replica: Replica,
     config: MemberConfig,
     gate: StartupGate | None = None,
     health_monitor: HealthMonitor | None = None,
@@ -91,7 +91,7 @@ def make_metrics_handler(
 ) -> Http1Handler:
     """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
     return make_router_handler(
-        MetricsHandler(node, config, None, gate=gate, health_monitor=health_monitor, notices=notices)
+        MetricsHandler(replica, config, None, gate=gate, health_monitor=health_monitor, notices=notices)
     )
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.telemetry.log import LEVELS
 from tercet.net.world import Probe
 
@@ -22,20 +22,20 @@ class _Level(msgspec.Struct):
     Level: str = ""
 
 
-def variables(node: Node) -> bytes:
+def variables(replica: Replica) -> bytes:
     """Return the JSON body of ``/debug/vars``."""
-    if node.is_leader:
+    if replica.is_leader:
         state = "StateLeader"
-    elif node.is_learner:
+    elif replica.is_learner:
         state = "StateLearner"
     else:
         state = "StateFollower"
     raft = {
-        "id": f"{node.member_id:x}",
-        "term": node.durable_term,
-        "commit": node.commit_index,
-        "applied": node.applied_index,
-        "lead": f"{node.durable_leader_id:x}",
+        "id": f"{replica.member_id:x}",
+        "term": replica.durable_term,
+        "commit": replica.commit_index,
+        "applied": replica.applied_index,
+        "lead": f"{replica.durable_leader_id:x}",
         "raftState": state,
     }
     return f'{{\n"raft.status": {dumps(raft)}\n}}\n'.encode()

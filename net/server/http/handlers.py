@@ -15,12 +15,12 @@ from google.protobuf.json_format import MessageToJson
 from tercet.core.members import MemberView
 from tercet.net.common.response_memory import Account, Reservation
 from tercet.net.config.member_config import UNBOUNDED_STREAMS, MemberConfig
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
 
 from ...common.call import Methods
-from ...node.startup_gate import StartupGate
+from ...replica.startup_gate import StartupGate
 from ...telemetry.request_record import RequestRecord
 from ..diagnostics.recorder import RequestRecorder
 from ..gateway.gateway import Gateway
@@ -147,7 +147,7 @@ class Handlers:
 
     def __init__(
         self,
-        node: Node,
+        replica: Replica,
         config: MemberConfig,
         methods: Methods | None,
         v2: V2Handlers | None = None,
@@ -158,10 +158,10 @@ class Handlers:
     ) -> None:
         """Create the handlers. ``connection.make_http1_handler`` describes the arguments."""
         self._health_monitor = health_monitor
-        self._node = node
+        self._replica = replica
         self._v2 = v2
         self.config = config
-        self._health = HealthChecks(node, gate, notices)
+        self._health = HealthChecks(replica, gate, notices)
         # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = None
@@ -206,7 +206,7 @@ class Handlers:
                 return await self._serve_metrics(world)
             case "/debug/vars":
                 headers = [("Content-Type", "application/json; charset=utf-8"), CHUNKED]
-                return Response(200, headers, variables(self._node))
+                return Response(200, headers, variables(self._replica))
             case "/config/local/log":
                 return self._serve_log_level(world, request)
         return _not_found()
@@ -222,16 +222,16 @@ class Handlers:
         if request.path == "/members":
             if request.method != "GET":
                 return _method_not_allowed("GET")
-            members = [_member_json(member) for member in self._node.members()]
-            cluster = ("X-Etcd-Cluster-Id", f"{self._node.cluster_id:x}")
-            incarnation = ("X-Tercet-Incarnation", self._node.incarnation.encode().decode())
+            members = [_member_json(member) for member in self._replica.members()]
+            cluster = ("X-Etcd-Cluster-Id", f"{self._replica.cluster_id:x}")
+            incarnation = ("X-Tercet-Incarnation", self._replica.incarnation.encode().decode())
             return Response(200, [JSON, cluster, incarnation], dumps(members).encode() + b"\n")
         return _not_found()
 
     def _version(self, request: Request) -> Response:
         if request.method != "GET":
             return _method_not_allowed("GET")
-        cluster = self._node.machine.cluster_version
+        cluster = self._replica.machine.cluster_version
         body = {"etcdserver": self.config.reported_version, "etcdcluster": cluster or "not_decided"}
         if self.config.behavior.storage_fields:
             body["storage"] = cluster or "unknown"

@@ -18,12 +18,12 @@ from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.common.tasks import in_background
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.fitness import Problem
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node
+from tercet.net.replica.fitness import Problem
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.replica import Replica
 from tercet.net.world import World
 
-from ...node.startup_gate import StartupGate
+from ...replica.startup_gate import StartupGate
 
 ALARM_NAMES: Final = {1: "NOSPACE", 2: "CORRUPT"}
 #: The checks of each endpoint, in etcd's order. etcd has no ``fitness``.
@@ -34,7 +34,7 @@ CHECKS: Final = {
 
 
 class Notices(NamedTuple):
-    """What a health check reports about components other than the node. The default reports nothing."""
+    """What a health check reports about components other than the replica. The default reports nothing."""
 
     #: Why ``--force-new-cluster`` had no effect at this start; "" if it had, or was not set.
     ignored_force_reason: str = ""
@@ -50,9 +50,9 @@ NO_NOTICES: Final = Notices()
 class HealthChecks:
     """The health checks of one member. Each returns "" on success, or the reason for the failure."""
 
-    def __init__(self, node: Node, gate: StartupGate | None, notices: Notices = NO_NOTICES) -> None:
+    def __init__(self, replica: Replica, gate: StartupGate | None, notices: Notices = NO_NOTICES) -> None:
         self._notices = notices
-        self._node = node
+        self._replica = replica
         self._gate = gate
 
     async def health(self, world: World, *, serializable: bool, exclude: Iterable[str]) -> str:
@@ -67,11 +67,11 @@ class HealthChecks:
                 return f"ALARM {name}"
         if serializable:
             return ""
-        if self._node.fitness.is_cluster_full and "NOSPACE" not in excluded:
+        if self._replica.fitness.is_cluster_full and "NOSPACE" not in excluded:
             return "NOSPACE: no quorum has disk space"
         if reason := self._unfitness(world):
             return f"UNFIT: {reason}"
-        if not self._node.leader_id:
+        if not self._replica.leader_id:
             return self._with_ignored_flag("RAFT NO LEADER")
         if reason := await self.linearizable_read(world):
             return f"RANGE ERROR:{reason}"
@@ -93,7 +93,7 @@ class HealthChecks:
         if name == "data_corruption":
             return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms() else ""
         if name == "non_learner":
-            return "not supported for learner" if self._node.is_learner else ""
+            return "not supported for learner" if self._replica.is_learner else ""
         if name == "fitness":
             return self._unfitness(world)
         if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
@@ -101,7 +101,7 @@ class HealthChecks:
         return ""  # serializable_read: passes whenever the event loop is running
 
     def _unfitness(self, world: World) -> str:
-        fitness = self._node.fitness
+        fitness = self._replica.fitness
         # If a load balancer removed all members of a full cluster, no client could read or delete keys.
         is_needed = fitness.problem is Problem.NO_SPACE and fitness.is_cluster_full and not fitness.is_paused
         if fitness.problem is None or is_needed or not Safeguard.FITNESS_CHECK.is_enabled(world.environment):
@@ -116,24 +116,24 @@ class HealthChecks:
         """
         try:
             async with in_background(partial(self._time_out_without_leader, world)):
-                await wait_for(self._node.requests.read_index)
+                await wait_for(self._replica.requests.read_index)
         except RpcError as error:
             return self._with_ignored_flag(error.message)
         return ""
 
     def _with_ignored_flag(self, reason: str) -> str:
-        if self._notices.ignored_force_reason and not self._node.leader_id:
+        if self._notices.ignored_force_reason and not self._replica.leader_id:
             return f"{reason}; --force-new-cluster was ignored, see the member's log"
         return reason
 
     async def _time_out_without_leader(self, world: World) -> None:
         while True:
-            await world.clock.sleep(self._node.limits.peer_timeout)
-            if not self._node.leader_id:
+            await world.clock.sleep(self._replica.limits.peer_timeout)
+            if not self._replica.leader_id:
                 raise TIMEOUT.fresh()
 
     def _alarms(self) -> Sequence[str]:
-        return [ALARM_NAMES.get(int(alarm.kind), str(alarm.kind)) for alarm in self._node.machine.alarms]
+        return [ALARM_NAMES.get(int(alarm.kind), str(alarm.kind)) for alarm in self._replica.machine.alarms]
 
 
 def _describe(problem: str, causes: Mapping[str, str]) -> str:

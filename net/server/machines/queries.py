@@ -92,7 +92,7 @@ class Queries:
             call_seconds: The time limit of one query.
         """
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._flush = parts.flush
         self._definitions = definitions
         self._forward = forward
@@ -183,7 +183,7 @@ class Queries:
         """
         calls = query.request.groups[0]
         error: RpcError | None = check_call(
-            self._node.machine.auth, query.request.user, calls.machine, calls.method, READ
+            self._replica.machine.auth, query.request.user, calls.machine, calls.method, READ
         )
         if error is not None:
             query.done(error)
@@ -198,7 +198,7 @@ class Queries:
 
     def _has_active_class(self, machine: str) -> bool:
         """Return whether this member's class has the active schema. If so, put it in ``_bound_classes``."""
-        row = self._node.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
+        row = self._replica.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
         cached_row, bound = self._bound_classes.get(machine, (None, None))
         if row is not cached_row:  # a change of the schema replaces the row
             bound = self._bind_if_active(machine, row)
@@ -215,10 +215,10 @@ class Queries:
 
     async def _run_job(self, queries: list[_Query]) -> None:
         """Run queries as one job of user code, and respond. Those that it did not reach are queued again."""
-        revision = self._node.machine.revision
+        revision = self._replica.machine.revision
         log = CallLog()
         self._is_closed = False
-        job = self._evaluate(queries, defaultdict(Group, self._node.machine.custom.groups), log)
+        job = self._evaluate(queries, defaultdict(Group, self._replica.machine.custom.groups), log)
         await self._world.user_code.run(job, self._call_seconds, self._close_job)
         log.publish(self._world.probe)
         for query in reversed(queries):

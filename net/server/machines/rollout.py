@@ -99,7 +99,7 @@ class Rollout:
         definitions: Mapping[str, Definition],
         on_change: Callable[[], None],
     ) -> None:
-        """Register the handler for polls, and tell the node how to find its unreadable state machines.
+        """Register the handler for polls.
 
         Args:
             on_change: Called when a response may have made calls or an activation possible.
@@ -108,7 +108,7 @@ class Rollout:
         #: The classes that this member should activate now.
         self.activations: list[Definition] = []
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._peer_calls = parts.peer_calls
         self._definitions = definitions
         self._on_change = on_change
@@ -145,10 +145,10 @@ class Rollout:
             self._waker.wake()
 
     def _should_poll(self) -> bool:
-        node = self._node
-        groups = self._node.machine.custom.groups
+        replica = self._replica
+        groups = self._replica.machine.custom.groups
         is_used = bool(self._definitions) or SCHEMAS in groups or OPERATIONS in groups
-        return (is_used or self._is_urgent) and node.is_leader
+        return (is_used or self._is_urgent) and replica.is_leader
 
     def deployed(self) -> dict[str, dict[int, Candidate]]:
         """Return the classes that have been announced to this leader, by state machine and member."""
@@ -163,12 +163,12 @@ class Rollout:
         if machine not in self._definitions:
             return ""
         return self._why_unreadable(
-            machine, self._definitions[machine].candidate(self._node.limits.max_request_bytes)
+            machine, self._definitions[machine].candidate(self._replica.limits.max_request_bytes)
         )
 
     def _why_unreadable(self, machine: str, candidate: Candidate) -> str:
         """Return why a class cannot read the applied state; "" if it can, or if there is none."""
-        groups = self._node.machine.custom.groups
+        groups = self._replica.machine.custom.groups
         row = groups[SCHEMAS].get(machine.encode()) if SCHEMAS in groups else None
         if row is None:
             return ""
@@ -188,11 +188,11 @@ class Rollout:
 
     def _public_reason(self, reason: str) -> str:
         """Return the reason as the health check may show it: without details while auth is enabled."""
-        return _UNREADABLE if self._node.machine.auth.enabled else reason
+        return _UNREADABLE if self._replica.machine.auth.enabled else reason
 
     def warn_about_missing_classes(self) -> None:
         """Log once for each stored state machine whose class this member lacks."""
-        for key in self._node.machine.custom.groups.get(SCHEMAS, ()):
+        for key in self._replica.machine.custom.groups.get(SCHEMAS, ()):
             if key not in self._checked_names:
                 self._checked_names.add(key)
                 name = key.decode()
@@ -212,7 +212,7 @@ class Rollout:
     def problem(self, machine: str, user: Identity) -> str:
         """Return why a class could not be activated, with the details that ``user`` may see; else ""."""
         problem = self._activation_error(machine)
-        if problem and check_machine_state(self._node.machine.auth, user, machine) is not None:
+        if problem and check_machine_state(self._replica.machine.auth, user, machine) is not None:
             return withhold_details("its activation has failed", machine)
         return problem
 
@@ -253,12 +253,12 @@ class Rollout:
         if not self._has_polled or not self._outages.get(machine):
             return False
         # A voter that is restarting may have the active class.
-        return all(voter.id in self._classes for voter in self._node.machine.members.voters())
+        return all(voter.id in self._classes for voter in self._replica.machine.members.voters())
 
     # ---- polling
 
     def _announcement(self) -> _Announcement:
-        limit = self._node.limits.max_request_bytes
+        limit = self._replica.limits.max_request_bytes
         classes = {
             name: _Class(definition.candidate(limit), self._problems.get(name, _NO_FAILURE).error)
             for name, definition in self._definitions.items()
@@ -295,34 +295,34 @@ class Rollout:
 
     async def run(self) -> None:
         """Poll the members whenever this member leads a cluster with state machines, until cancelled."""
-        node = self._node
+        replica = self._replica
         while True:
             if not self._should_poll():
                 self.reset()
                 await self._waker.sleep()
                 continue
             self._is_urgent = False
-            term = node.term
+            term = replica.term
             await self._poll_all(term)
-            if node.is_leader and node.term == term:
+            if replica.is_leader and replica.term == term:
                 self._has_polled = True
                 self._decide(is_complete=True)
                 await self._pause_between_polls(term)
 
     async def _poll_all(self, term: int) -> None:
         """Record this member's announcement, and wait until every other member has responded or failed."""
-        node = self._node
-        self._record_announcement(node.member_id, self._announcement())
+        replica = self._replica
+        self._record_announcement(replica.member_id, self._announcement())
         async with trio.open_nursery() as nursery:
-            for member in node.members():
-                if member.id != node.member_id:
+            for member in replica.members():
+                if member.id != replica.member_id:
                     nursery.start_soon(self._poll, member.id, term)
 
     async def _pause_between_polls(self, term: int) -> None:
         """Sleep for ``POLL_SECONDS``; less if the term ends, or if a call or the time needs the next poll."""
         clock = self._world.clock
         next_poll_at = clock.monotonic() + POLL_SECONDS
-        while self._node.term == term and clock.monotonic() < next_poll_at:
+        while self._replica.term == term and clock.monotonic() < next_poll_at:
             await clock.sleep(_URGENT_POLL_SECONDS)
             has_agreed_time = self.clock.offset is not None
             if self._is_urgent or not has_agreed_time:
@@ -331,7 +331,7 @@ class Rollout:
     async def _poll(self, member_id: int, term: int) -> None:
         """Request a member's announcement, and record it if ``term`` lasts. Forget a member that fails."""
         payload = msgspec.msgpack.encode(self._outages) if self._has_polled else b""
-        timeout = self._node.limits.peer_timeout
+        timeout = self._replica.limits.peer_timeout
         try:
             response = await self._peer_calls.call_member(member_id, _METHOD, payload, timeout)
             announcement = msgspec.msgpack.decode(response, type=_Announcement)
@@ -339,7 +339,7 @@ class Rollout:
             self._classes.pop(member_id, None)
             self._offsets.pop(member_id, None)
         else:
-            if self._node.is_leader and self._node.term == term:
+            if self._replica.is_leader and self._replica.term == term:
                 self._record_announcement(member_id, announcement)
                 if not self._has_polled:  # do not wait for the previous leader, which may never respond
                     self._decide(is_complete=False)
@@ -358,13 +358,13 @@ class Rollout:
             is_complete: Whether every member has responded or failed. Only then does this method transfer
                 leadership and report the outages.
         """
-        voters = [voter.id for voter in self._node.machine.members.voters()]
+        voters = [voter.id for voter in self._replica.machine.members.voters()]
         self._agree_on_time(voters, is_complete=is_complete)
-        active = stored_schemas(self._node.machine.custom.groups)
+        active = stored_schemas(self._replica.machine.custom.groups)
         unreadable = self._find_unreadable_classes()
         targets = active | self._successors(voters, active, unreadable)  # the schemas that should be active
         # No schema should be active while its state machine is being imported, renamed or deleted.
-        for name in stored_operations(self._node.machine.custom.groups):
+        for name in stored_operations(self._replica.machine.custom.groups):
             targets.pop(name, None)
         self._select_activations(active, targets)
         if is_complete:
@@ -447,7 +447,7 @@ class Rollout:
         now. So a leader with the previous class keeps serving instead of transferring leadership, and a
         leader with the new class retries an upgrade even after it has failed on a majority.
         """
-        own_id = self._node.member_id
+        own_id = self._replica.member_id
         if voter != own_id and not announced.problem:
             return True
         return self._schema_of(own_id, machine) == announced.candidate.schema and self._may_retry(machine)
@@ -462,7 +462,7 @@ class Rollout:
 
     def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
         """Transfer leadership to a fit, up-to-date voter with more of the ``targets`` than this member."""
-        node = self._node
+        replica = self._replica
         now = self._world.clock.monotonic()
 
         def served_count(member_id: int) -> int:
@@ -471,19 +471,19 @@ class Rollout:
         up_to_date = [
             voter
             for voter in voters
-            if (node.match_index(voter) or 0) + _LAG_ENTRIES_MAX >= node.commit_index
-            and not node.fitness.has_reported_unfit(voter)
+            if (replica.match_index(voter) or 0) + _LAG_ENTRIES_MAX >= replica.commit_index
+            and not replica.fitness.has_reported_unfit(voter)
         ]
-        best = max(up_to_date, key=served_count, default=node.member_id)
-        allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * node.limits.peer_timeout
-        if served_count(best) > served_count(node.member_id) and now >= allowed_at:
+        best = max(up_to_date, key=served_count, default=replica.member_id)
+        allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * replica.limits.peer_timeout
+        if served_count(best) > served_count(replica.member_id) and now >= allowed_at:
             self._transferred_at = now
             self._world.probe.log(
                 "info",
                 "transferring leadership to a member with the active state machines",
                 member=f"{best:x}",
             )
-            node.transfer_leadership(best)
+            replica.transfer_leadership(best)
 
     def _agree_on_time(self, voters: list[int], *, is_complete: bool) -> None:
         """Set ``clock.offset`` from the wall clocks of a quorum, and warn about clocks that differ.
@@ -492,7 +492,7 @@ class Rollout:
         """
         offsets = {voter: self._offsets[voter] for voter in voters if voter in self._offsets}
         quorum = len(voters) // 2 + 1
-        own_offset = self._offsets.get(self._node.member_id)
+        own_offset = self._offsets.get(self._replica.member_id)
         if own_offset is None or len(offsets) < quorum:
             return
         clocks_disagree = max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS
@@ -516,7 +516,7 @@ class Rollout:
                 member=f"{member_id:x}",
                 offset_seconds=round(member_offset - offset, 1),
             )
-        time = stored_time(self._node.machine.custom.groups)
+        time = stored_time(self._replica.machine.custom.groups)
         seconds_ahead = time.elapsed - time.shift - offset - self._world.clock.monotonic()
         self._warn_once(
             seconds_ahead,

@@ -28,7 +28,7 @@ from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...common.work import WorkReport
 from ...connections.channel import RESPONSE_CHANNEL, Channel
-from ...node.future import wait_for
+from ...replica.future import wait_for
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...world import Clock
 from ..parts import MemberParts
@@ -110,9 +110,9 @@ class Router:
     PENDING_WORK = ("_queue", "_request_bytes", "_forwards", "_held_results.size", "_unapplied_bytes")
 
     def __init__(self, clock: Clock, parts: MemberParts, leader: Leader) -> None:
-        """Register the handler for forwarded requests, so create only one per node."""
+        """Register the handler for forwarded requests, so create only one per member."""
         self._clock = clock
-        self._node = parts.node
+        self._replica = parts.replica
         self._parts = parts
         self._leader = leader
         self._queue: deque[_Waiting] = deque()
@@ -127,7 +127,7 @@ class Router:
     def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
         """Call ``done`` once. The deadline of ``call`` is capped by the request timeout."""
         client = call.client
-        if self._node.fitness.rejects_requests:  # this member would not apply the request's entry
+        if self._replica.fitness.rejects_requests:  # this member would not apply the request's entry
             done(rpc_errors.PAUSED)
             return
         if not self._request_bytes.admits(client, QUEUED_BYTES_MAX, request.size):
@@ -140,13 +140,13 @@ class Router:
             done(outcome)
 
         now = self._clock.monotonic()
-        latest = now + self._node.limits.request_timeout
+        latest = now + self._replica.limits.request_timeout
         deadline = latest if call.deadline is None else min(call.deadline, latest)
         self._route(_Waiting(request, start_deadline(now, deadline), finish, call))
 
     def _route(self, waiting: _Waiting) -> None:
         """Submit a request here if this member leads. Otherwise queue it for forwarding."""
-        if self._node.is_leader:
+        if self._replica.is_leader:
             on_outcome = partial(self._on_outcome, waiting)
             self._leader.submit(
                 waiting.request, waiting.deadline, on_outcome, waiting.call.client, call=waiting.call
@@ -172,7 +172,7 @@ class Router:
         This pauses after a request was returned, while there is no leader, and while too many forwards are in
         flight. On cancellation, the queued requests fail with STOPPED.
         """
-        node = self._node
+        replica = self._replica
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -183,20 +183,20 @@ class Router:
                         await self._clock.sleep(_RETRY_SECONDS)
                     # With a limit of 0 bytes, this only fails the expired requests.
                     batch = self._take_batch(_FORWARD_BYTES if self._can_forward() else 0)
-                    if node.is_leader:  # it was elected meanwhile, or is retrying its own requests
+                    if replica.is_leader:  # it was elected meanwhile, or is retrying its own requests
                         for waiting in batch:
                             self._route(waiting)
                     else:
                         for group in _grouped_by_deadline(batch, self._clock.monotonic()):
                             self._forwards += 1
-                            nursery.start_soon(self._forward, node.leader_id, group)
+                            nursery.start_soon(self._forward, replica.leader_id, group)
         finally:
             for waiting in self._queue:
                 waiting.done(rpc_errors.STOPPED)
 
     def _can_forward(self) -> bool:
         has_room = self._forwards < _FORWARDS_MAX and self._unapplied_bytes < FORWARDED_RESULT_BYTES
-        return has_room and bool(self._node.leader_id)
+        return has_room and bool(self._replica.leader_id)
 
     def _take_batch(self, bytes_left: int) -> list[_Waiting]:
         """Remove requests of about ``bytes_left`` in total, and fail the expired ones at the front.
@@ -211,8 +211,10 @@ class Router:
             waiting = self._queue.popleft()
             if waiting.deadline <= now:
                 # The client moves to another member after NO_LEADER, but not after an overload.
-                leader_id = self._node.leader_id
-                reaches_leader = self._node.is_leader or self._node.connected_since(leader_id) is not None
+                leader_id = self._replica.leader_id
+                reaches_leader = (
+                    self._replica.is_leader or self._replica.connected_since(leader_id) is not None
+                )
                 waiting.done(rpc_errors.NOT_STARTED if reaches_leader else rpc_errors.NO_LEADER)
                 has_responded = True
             elif waiting.call.client.is_behind:
@@ -234,7 +236,7 @@ class Router:
             now = self._clock.monotonic()
             payload = msgspec.msgpack.encode([(waiting.request, waiting.deadline - now) for waiting in batch])
             encoded_responses = await self._parts.peer_calls.forward(
-                leader_id, _METHOD, payload, self._node.limits.request_timeout
+                leader_id, _METHOD, payload, self._replica.limits.request_timeout
             )
             decoded = decode_outcomes(encoded_responses)
             if any(response is not None for response, _ in decoded.outcomes):
@@ -255,7 +257,7 @@ class Router:
         """Hold results until this member has applied ``index``. Raises ``RpcUnknown``."""
         self._unapplied_bytes += result_bytes
         try:
-            await wait_for(partial(self._node.requests.when_applied, index))
+            await wait_for(partial(self._replica.requests.when_applied, index))
         finally:
             self._unapplied_bytes -= result_bytes
 
@@ -277,14 +279,14 @@ class Router:
         results = _Forwarded(self._held_results, RESPONSE_CHANNEL.get(None))
         try:
             for position, (request, seconds) in enumerate(requests):
-                deadline = now + min(self._node.limits.request_timeout, seconds)
+                deadline = now + min(self._replica.limits.request_timeout, seconds)
                 self._leader.submit(request, deadline, partial(done, position), results, results.add)
             if requests:
                 await finished.wait()
         finally:
             results.close()
         ordered = [_encodable_outcome(outcomes.pop(position)) for position in range(len(requests))]
-        return msgspec.msgpack.encode(_Outcomes(self._node.applied_index, ordered))
+        return msgspec.msgpack.encode(_Outcomes(self._replica.applied_index, ordered))
 
     def report_work(self, report: WorkReport) -> None:
         """Report the calls on their way to the leader."""

@@ -1,4 +1,4 @@
-"""etcd's gRPC services, implemented on the node interface and independent of the transport."""
+"""etcd's gRPC services, implemented on the replica interface and independent of the transport."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Services:
         config: MemberConfig,
         create_player: Callable[[], Player] | None = None,
     ) -> None:
-        """Create all services, and subscribe them to the events of the node and the backend."""
+        """Create all services, and subscribe them to the events of the replica and the backend."""
         self._create_shared_components(parts, world, config)
         self.console = Console(
             world,
@@ -99,12 +99,12 @@ class Services:
 
     def _create_shared_components(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
         """Create the components that several services use, such as the authenticator and the queues."""
-        node = parts.node
-        self._responses = ResponseWriter(node, world.probe)
+        replica = parts.replica
+        self._responses = ResponseWriter(replica, world.probe)
         checkpoint_interval = config.lease_checkpoint_interval if config.enable_lease_checkpoint else None
         self.leases = LeaseExpirer(
             world,
-            node,
+            replica,
             parts.peer_calls,
             election_timeout=config.election_timeout_ms / 1000,
             checkpoint_interval=checkpoint_interval,
@@ -112,10 +112,12 @@ class Services:
         self._leader = LeaderCalls(
             world, parts.peer_calls, timeout=config.request_timeout, window=config.shared_limits.peer_calls
         )
-        self._tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
-        self.request_recorder = RequestRecorder(world, node, config, self._tokens)
+        self._tokens = open_tokens(
+            world, lambda: replica.machine.auth, config.auth_token, config.auth_token_ttl
+        )
+        self.request_recorder = RequestRecorder(world, replica, config, self._tokens)
         authenticator = Authenticator(
-            node,
+            replica,
             self._tokens,
             world.clock,
             config.behavior,
@@ -129,7 +131,7 @@ class Services:
         reporter = Reporter(world, parts, config, self._request_durations)
         self.health_monitor = HealthMonitor(world.clock, parts, reporter)
         self.quota = Quota(
-            node,
+            replica,
             parts.database_size,
             config.quota_backend_bytes,
             parts.committer.file_room,
@@ -139,14 +141,14 @@ class Services:
             WorkBudget(world.clock.monotonic), self._responses.fail, world.response_memory, parts.flush
         )
         self.write_queue = WriteQueue(world.clock, parts, self._responses)
-        self._write_responses = WriteResponses(world.clock, node, self._responses, self.read_scheduler)
+        self._write_responses = WriteResponses(world.clock, replica, self._responses, self.read_scheduler)
 
     def _create_stateful_services(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
         """Create the services that ``run`` or ``shutdown`` uses."""
-        node = parts.node
+        replica = parts.replica
         self.watch = WatchService(
             world,
-            node,
+            replica,
             self._responses,
             self._authenticator,
             self.traffic,
@@ -156,11 +158,11 @@ class Services:
             limits=config.shared_limits,
         )
         self._progress_interval = config.watch_progress_notify_interval
-        self._key_waiters = KeyWaiters(node)
+        self._key_waiters = KeyWaiters(replica)
         self._health = HealthService()
         self._lease = LeaseService(
             world,
-            node,
+            replica,
             self._responses,
             self._authenticator,
             self.leases,
@@ -175,21 +177,21 @@ class Services:
         )
         self.rollout = self._machines.rollout
         machine_names = [definition.name for definition in config.machines]
-        self._machine_events = MachineEventService(world.clock, node, machine_names)
-        self._table_keys = TableKeyService(world, node)
+        self._machine_events = MachineEventService(world.clock, replica, machine_names)
+        self._table_keys = TableKeyService(world, replica)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, self.quota, on_defragment)
 
     def _register_methods(self, parts: MemberParts, world: World, config: MemberConfig) -> Dispatcher:
         """Create the remaining services, and return a dispatcher with the methods of all services."""
-        node = parts.node
+        replica = parts.replica
         responses = self._responses
         authenticator = self._authenticator
         reads = self.read_scheduler
         methods = Dispatcher(
-            world.probe, node, authenticator, responses, reads, self.traffic, self.request_recorder
+            world.probe, replica, authenticator, responses, reads, self.traffic, self.request_recorder
         )
-        locks = LockQueue(node, methods, authenticator, self._key_waiters, world.budget)
+        locks = LockQueue(replica, methods, authenticator, self._key_waiters, world.budget)
         self._services = (
             KvService(
                 parts,
@@ -202,7 +204,7 @@ class Services:
                 max_txn_ops=config.max_txn_ops,
                 world=world,
             ),
-            RangeStreamService(world.clock, node, responses),
+            RangeStreamService(world.clock, replica, responses),
             self.watch,
             self._lease,
             LockService(locks),
@@ -211,14 +213,16 @@ class Services:
             self._machine_events,
             self._table_keys,
             MachineInspectService(),
-            MachineExportService(node),
-            AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), self._tokens, world.probe),
+            MachineExportService(replica),
+            AuthService(
+                replica, authenticator, Passwords(world, config.bcrypt_cost), self._tokens, world.probe
+            ),
             ClusterService(world, parts, self._leader, config),
             self._maintenance,
-            DowngradeService(node),
+            DowngradeService(replica),
             SnapshotService(world, parts),
             TrafficService(world, parts, self.traffic),
-            ClusterHealthService(self.health_monitor, node),
+            ClusterHealthService(self.health_monitor, replica),
             self._health,
             ReflectionService(),
         )
@@ -228,8 +232,8 @@ class Services:
     def _subscribe(self, parts: MemberParts, world: World) -> None:
         """Register for backend commits, snapshot installations and metric scrapes."""
         parts.committer.on_commit.append(self.quota.refresh)
-        parts.node.fitness.on_cluster_full.append(self.quota.refresh)
-        parts.node.on_installed.append(self._on_snapshot_installed)
+        parts.replica.fitness.on_cluster_full.append(self.quota.refresh)
+        parts.replica.on_installed.append(self._on_snapshot_installed)
         world.probe.add_source(lambda: service_samples(self.watch.hub, self.leases))
         world.probe.add_source(self.health_monitor.samples)
 

@@ -21,7 +21,7 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator
 
 from ...world import Probe
@@ -51,13 +51,13 @@ class AuthService:
 
     def __init__(
         self,
-        node: Node,
+        replica: Replica,
         authenticator: Authenticator,
         passwords: Passwords,
         tokens: TokenProvider,
         probe: Probe,
     ) -> None:
-        self._node = node
+        self._replica = replica
         self._authenticator = authenticator
         self._behavior = authenticator.behavior
         self._passwords = passwords
@@ -84,7 +84,7 @@ class AuthService:
         """Report whether auth is enabled. An invalid token is rejected."""
         await caller.read_index()
         await self._authenticator.authenticate(caller.call)
-        auth = self._node.machine.auth
+        auth = self._replica.machine.auth
         return rpc.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
 
     @unary(_SERVICE + "RoleGrantPermission", access=Access.BY_REQUEST)
@@ -158,13 +158,13 @@ class AuthService:
 
     async def _propose_login(self, payload: bytes, caller: Caller) -> Reply:
         """Replicate a login, also from a learner. That accepts no other proposal, but its readers log in."""
-        if self._node.is_learner:
-            return Reply.of(await self._node.requests.propose_and_wait(AUTHENTICATE, payload))
+        if self._replica.is_learner:
+            return Reply.of(await self._replica.requests.propose_and_wait(AUTHENTICATE, payload))
         return await caller.propose(AUTHENTICATE, payload)
 
     async def _verify_password(self, request: rpc.AuthenticateRequest, caller: Caller) -> int:
         """Verify the password and return the auth revision that was used. Raises ``RpcError``."""
-        auth = self._node.machine.auth
+        auth = self._replica.machine.auth
         if not auth.enabled:
             raise rpc_errors.AUTH_NOT_ENABLED.fresh()
         revision = auth.revision

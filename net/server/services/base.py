@@ -1,6 +1,6 @@
 """Complete unary calls: prepend response headers, and turn results and exceptions into responses.
 
-Callbacks call these methods from the node's task. An exception there would stop the member, so each method
+Callbacks call these methods from the Raft loop. An exception there would stop the member, so each method
 fails the call instead (``net.connections.handler_errors``).
 """
 
@@ -12,7 +12,7 @@ from typing import Any
 from tercet.core.machine import ApplyResult
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.response_header import HeaderPrefix
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Probe
 
 from ...common.call import UnaryCall
@@ -24,19 +24,19 @@ _LONG_BYTES = 256 << 10  # larger responses are not copied into one buffer
 class ResponseWriter:
     """Builds the responses of one member."""
 
-    __slots__ = ("_node", "_prefix", "_prefix_without_revision", "_probe")
+    __slots__ = ("_prefix", "_prefix_without_revision", "_probe", "_replica")
 
-    def __init__(self, node: Node, probe: Probe) -> None:
-        self._node = node
+    def __init__(self, replica: Replica, probe: Probe) -> None:
+        self._replica = replica
         self._probe = probe
-        self._prefix = HeaderPrefix(node.cluster_id, node.member_id)
+        self._prefix = HeaderPrefix(replica.cluster_id, replica.member_id)
         # An encoder caches only its last header, so the two kinds of headers have one each.
-        self._prefix_without_revision = HeaderPrefix(node.cluster_id, node.member_id)
+        self._prefix_without_revision = HeaderPrefix(replica.cluster_id, replica.member_id)
 
     def header(self, revision: int) -> bytes:
         """Return the encoded response header. Revision 0 is omitted."""
         prefix = self._prefix if revision else self._prefix_without_revision
-        return prefix.encode(revision, self._node.durable_term)
+        return prefix.encode(revision, self._replica.durable_term)
 
     def fail(self, call: UnaryCall, error: Exception) -> None:
         """Fail a call whose handler has raised ``error``."""
@@ -45,7 +45,7 @@ class ResponseWriter:
     def reply(self, call: UnaryCall, revision: int, body: bytes) -> None:
         """Respond with a header followed by ``body``."""
         try:
-            call.reply(self._prefix.encode(revision, self._node.durable_term) + body)
+            call.reply(self._prefix.encode(revision, self._replica.durable_term) + body)
         except Exception as error:  # the gateway converts the response to JSON in this step
             self.fail(call, error)
 

@@ -14,8 +14,8 @@ from tercet.core.machine import ApplyResult, Machine
 from tercet.core.members import MemberCommand
 from tercet.core.mvcc.incremental import Steps
 from tercet.net.common.response_memory import Reservation, account_of
-from tercet.net.node.future import wait_applied, wait_for
-from tercet.net.node.node import Node
+from tercet.net.replica.future import wait_applied, wait_for
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator, Permission, as_user
 from tercet.net.telemetry.request_record import RequestRecord
 
@@ -38,21 +38,21 @@ class Reply(NamedTuple):
 class Caller(Permission):
     """The client of one unary call. All methods raise ``RpcError``."""
 
-    __slots__ = ("_node", "_reads", "call", "reservation")
+    __slots__ = ("_reads", "_replica", "call", "reservation")
 
     def __init__(
-        self, call: UnaryCall, node: Node, authenticator: Authenticator, reads: ReadScheduler
+        self, call: UnaryCall, replica: Replica, authenticator: Authenticator, reads: ReadScheduler
     ) -> None:
         super().__init__(authenticator, call)
         self.call = call
         #: The memory of the response of ``read``.
         self.reservation = Reservation(account_of(call.client), 0)
-        self._node = node
+        self._replica = replica
         self._reads = reads
 
     async def read_index(self) -> None:
         """Wait until the member has applied every entry that was committed before this call."""
-        await wait_for(partial(self._node.requests.read_index, deadline=self.call.deadline))
+        await wait_for(partial(self._replica.requests.read_index, deadline=self.call.deadline))
         self.recheck()
 
     async def read(self, begin: Callable[[Machine], Steps[Reply]]) -> Reply:
@@ -67,7 +67,7 @@ class Caller(Permission):
             return (yield from begin(machine))
 
         revision, parts = await self._reads.read(
-            self.call, lambda: self._node.machine, authorized, self.reservation
+            self.call, lambda: self._replica.machine, authorized, self.reservation
         )
         return Reply(revision, parts)
 
@@ -75,7 +75,7 @@ class Caller(Permission):
         """Replicate a command that only this member authorizes. After a timeout, the outcome is unknown."""
         self.recheck()
         propose = partial(
-            self._node.requests.propose,
+            self._replica.requests.propose,
             kind,
             payload,
             deadline=self.call.deadline,
@@ -94,7 +94,7 @@ class Caller(Permission):
         """Like ``propose``, for a membership change."""
         self.recheck()
         propose = partial(
-            self._node.requests.propose_change,
+            self._replica.requests.propose_change,
             command,
             payload,
             deadline=self.call.deadline,

@@ -24,8 +24,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.config.flag_values import check_url
-from tercet.net.node.future import wait_applied
 from tercet.net.peers.transport import BACKOFF_MAX
+from tercet.net.replica.future import wait_applied
 
 from ...common.address import read_url
 from ...common.tasks import in_background
@@ -63,14 +63,14 @@ def _peer_urls_of(request: rpc.MemberAddRequest) -> list[str]:
 
 
 class ClusterService:
-    """``etcdserverpb.Cluster`` of one member. Create one per node: it registers peer call handlers."""
+    """``etcdserverpb.Cluster`` of one member. Create one per member: it registers peer call handlers."""
 
     def __init__(self, world: World, parts: MemberParts, leader: LeaderCalls, config: MemberConfig) -> None:
         """Register the peer calls with which other members reach the leader."""
         self._clock = world.clock
         self._probe = world.probe
         self._environment = world.environment
-        self._node = parts.node
+        self._replica = parts.replica
         self._committer = parts.committer
         self._leader = leader
         self._has_strict_checks = config.strict_reconfig_check
@@ -83,7 +83,7 @@ class ClusterService:
         """List the members from local state, after ReadIndex if the request is linearizable."""
         if request.linearizable:
             await caller.read_index()
-        return Reply(_NO_REVISION, [list_body(self._node.machine.members)])
+        return Reply(_NO_REVISION, [list_body(self._replica.machine.members)])
 
     @unary("/etcdserverpb.Cluster/MemberAdd", access=Access.ADMIN, validate=_peer_urls_of)
     async def add(self, request: rpc.MemberAddRequest, caller: Caller) -> Reply:
@@ -105,26 +105,26 @@ class ClusterService:
             raise rpc_errors.MEMBER_NOT_FOUND.fresh()
         self._check_removing(request.ID)
         payload = caller.call.message
-        removes_leader = self._node.leader_id == request.ID
+        removes_leader = self._replica.leader_id == request.ID
         if removes_leader and self._voters_except(request.ID):  # another voter can take over
             with suppress(RpcError):  # without the transfer, the failover is only slower
                 await self._leader.wait("member/step-aside", payload, caller.call, final=(STEPPED_DOWN,))
-        if self._node.member_id == request.ID:
+        if self._replica.member_id == request.ID:
             applied = await self._remove_local_member(caller)
         else:
             applied = await caller.propose_change(MemberCommand.REMOVE, payload)
-        if short_lists := check_lists(self._node.machine.members.voters()):
+        if short_lists := check_lists(self._replica.machine.members.voters()):
             self._probe.log("warn", "a minority could found a second cluster", reason=short_lists.reason)
-        if len(self._node.machine.members.voters()) == 1:
+        if len(self._replica.machine.members.voters()) == 1:
             await self._wait_until_last_voter_has_saved()
         return Reply(_NO_REVISION, applied.parts)
 
     async def _remove_local_member(self, caller: Caller) -> Reply:
         """Propose this member's removal, and return when it has applied that or a voter has reported it."""
-        node = self._node
+        replica = self._replica
 
         async def cancel_when_reported() -> None:
-            await node.removal.confirmed.wait()
+            await replica.removal.confirmed.wait()
             proposing.cancel()
 
         # The other voters may commit the removal before this member has acknowledged the entry. The leader
@@ -132,7 +132,7 @@ class ClusterService:
         with trio.CancelScope() as proposing:
             async with in_background(cancel_when_reported):
                 return await caller.propose_change(MemberCommand.REMOVE, caller.call.message)
-        remaining = [member.listed() for member in node.members() if member.id != node.member_id]
+        remaining = [member.listed() for member in replica.members() if member.id != replica.member_id]
         return Reply(_NO_REVISION, [rpc.MemberListResponse(members=remaining).SerializeToString()])
 
     async def _wait_until_last_voter_has_saved(self) -> None:
@@ -141,19 +141,19 @@ class ClusterService:
         The caller may destroy the removed member once it has the response. If the remaining voter then
         crashed and forgot that the removal is committed, it could never win an election.
         """
-        node = self._node
-        with self._clock.timeout(node.limits.request_timeout):
-            if node.removal.noticed.is_set():
-                await node.removal.confirmed.wait()
+        replica = self._replica
+        with self._clock.timeout(replica.limits.request_timeout):
+            if replica.removal.noticed.is_set():
+                await replica.removal.confirmed.wait()
             else:
-                await self._committer.wait_saved(node.members_index)
+                await self._committer.wait_saved(replica.members_index)
             return
         raise rpc_errors.TIMEOUT.fresh()
 
     @unary("/etcdserverpb.Cluster/MemberUpdate", access=Access.ADMIN)
     async def update(self, request: rpc.MemberUpdateRequest, caller: Caller) -> Reply:
         """Update a member's peer URLs. Invalid URLs are rejected."""
-        is_member = self._node.machine.members.get(request.ID) is not None
+        is_member = self._replica.machine.members.get(request.ID) is not None
         if is_member and not (request.peerURLs and all(map(_is_url, request.peerURLs))):
             raise rpc_errors.MEMBER_BAD_URLS.fresh()
         applied = await caller.propose(Command.MEMBER_UPDATE, caller.call.message)
@@ -178,35 +178,35 @@ class ClusterService:
 
     async def _step_down(self, payload: bytes) -> bytes:
         """Transfer leadership before the leader is removed, to avoid waiting for an election."""
-        node = self._node
-        if node.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not node.is_leader:
+        replica = self._replica
+        if replica.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not replica.is_leader:
             raise STEPPED_DOWN.fresh()
-        node.transfer_leadership(0)  # to the most up-to-date voter
-        with self._clock.timeout(node.limits.peer_timeout):
-            while node.leader_id in (0, node.member_id):  # until another member leads
+        replica.transfer_leadership(0)  # to the most up-to-date voter
+        with self._clock.timeout(replica.limits.peer_timeout):
+            while replica.leader_id in (0, replica.member_id):  # until another member leads
                 await self._clock.sleep(STEP_DOWN_POLL_SECONDS)
         return b""
 
     async def _promote_as_leader(self, payload: bytes) -> bytes:
         """Promote a learner on the leader, provided that it is fit and has nearly caught up."""
         member_id = rpc.MemberPromoteRequest.FromString(payload).ID
-        node = self._node
-        if not node.is_leader:
+        replica = self._replica
+        if not replica.is_leader:
             raise rpc_errors.NOT_LEADER.fresh()
-        if self._is_far_behind(member_id) or node.fitness.has_reported_unfit(member_id):
+        if self._is_far_behind(member_id) or replica.fitness.has_reported_unfit(member_id):
             raise rpc_errors.LEARNER_NOT_READY.fresh()
         other_voters = self._voters_except(member_id)  # the learner counts as one more started voter
         if self._has_strict_checks and not _is_quorum(
             1 + _count_started(other_voters), 1 + len(other_voters)
         ):
             raise rpc_errors.NOT_ENOUGH_STARTED.fresh()
-        applied = await wait_applied(partial(node.requests.propose_change, MemberCommand.PROMOTE, payload))
+        applied = await wait_applied(partial(replica.requests.propose_change, MemberCommand.PROMOTE, payload))
         return applied.body
 
     def _is_far_behind(self, member_id: int) -> bool:
         """Return whether this leader knows that a member has less than ``READY_FRACTION`` of its log."""
-        member_index = self._node.match_index(member_id)
-        leader_index = self._node.match_index(self._node.member_id)
+        member_index = self._replica.match_index(member_id)
+        leader_index = self._replica.match_index(self._replica.member_id)
         if member_index is None or leader_index is None:
             return False
         return member_index < leader_index * READY_FRACTION
@@ -214,13 +214,13 @@ class ClusterService:
     # Strict reconfiguration checks.
 
     def _voters_except(self, member_id: int) -> tuple[MemberView, ...]:
-        return tuple(voter for voter in self._node.machine.members.voters() if voter.id != member_id)
+        return tuple(voter for voter in self._replica.machine.members.voters() if voter.id != member_id)
 
     def _check_adding(self, *, is_learner: bool) -> None:
         """Raise ``RpcError`` if the cluster would have no quorum until a new member starts."""
         if not self._has_strict_checks:
             return
-        voters = self._node.machine.members.voters()
+        voters = self._replica.machine.members.voters()
         started_count = _count_started(voters)
         if len(voters) == 1 and started_count == 1:
             voters_after = 1  # a single member could never grow otherwise
@@ -236,14 +236,14 @@ class ClusterService:
 
     def _check_removing(self, member_id: int) -> None:
         """Raise ``RpcError`` unless a quorum of the remaining voters is started and connected."""
-        members = self._node.machine.members
+        members = self._replica.machine.members
         leaving = members.get(member_id)
         if not self._has_strict_checks or (leaving is not None and leaving.is_learner):
             return
         remaining_voters = self._voters_except(member_id)
         if not _is_quorum(_count_started(remaining_voters), len(remaining_voters)):
             raise rpc_errors.NOT_ENOUGH_STARTED.fresh()
-        if member_id != self._node.member_id and self._node.connected_since(member_id) is None:
+        if member_id != self._replica.member_id and self._replica.connected_since(member_id) is None:
             return  # it is down, so the current quorum does not depend on it
         voters = members.voters()
         # As in etcd, assume that the leaving member is one of the connected voters, and subtract it.
@@ -254,11 +254,12 @@ class ClusterService:
         """Count the voters that have been connected for long enough, including this member."""
         cutoff = self._clock.monotonic() - HEALTHY_SECONDS
         return sum(
-            voter.id == self._node.member_id or self._is_connected_since(voter.id, cutoff) for voter in voters
+            voter.id == self._replica.member_id or self._is_connected_since(voter.id, cutoff)
+            for voter in voters
         )
 
     def _is_connected_since(self, member_id: int, cutoff: float) -> bool:
-        since = self._node.connected_since(member_id)
+        since = self._replica.connected_since(member_id)
         return since is not None and since <= cutoff
 
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from tercet.core.wire.proto import cluster_health_pb2 as rpc
 
-from ...node.node import Node
-from ...node.reports import ReportQuery
+from ...replica.replica import Replica
+from ...replica.reports import ReportQuery
 from ..health_monitor import HealthMonitor
 from .caller import Caller
 from .declare import Access, unary
@@ -20,9 +20,9 @@ _CALLS_MAX: Final = 64
 class ClusterHealthService:
     """``tercetpb.ClusterHealth`` of one member."""
 
-    def __init__(self, monitor: HealthMonitor, node: Node) -> None:
+    def __init__(self, monitor: HealthMonitor, replica: Replica) -> None:
         self._monitor = monitor
-        self._node = node
+        self._replica = replica
 
     @unary(_PATH, access=Access.USER, on_learner=True, may_block=True, calls_max=_CALLS_MAX)
     async def reports(self, request: rpc.ReportsRequest, caller: Caller) -> rpc.ReportsResponse:
@@ -33,7 +33,7 @@ class ClusterHealthService:
     @unary("/tercetpb.ClusterHealth/Incarnation", access=Access.ANYONE, on_learner=True, may_block=True)
     async def incarnation(self, request: rpc.IncarnationRequest, caller: Caller) -> rpc.IncarnationResponse:
         """Respond once the member has an incarnation. A client calls it before it logs in."""
-        guard = self._node.guard
+        guard = self._replica.guard
         if not guard.claim.is_committed:
             await guard.committed.wait()
         incarnation = guard.claim.incarnation.encode()

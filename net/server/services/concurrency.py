@@ -34,8 +34,8 @@ from tercet.core.wire.varint import encode_varint
 from tercet.net.common.response_memory import account_of
 from tercet.net.common.tasks import in_background
 from tercet.net.common.work_budget import WorkBudget
-from tercet.net.node.cooperative import restarting
-from tercet.net.node.node import Node
+from tercet.net.replica.cooperative import restarting
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator, Credentials, Permission
 
 from ...common.call import Methods, UnaryTask
@@ -78,7 +78,7 @@ class LockQueue:
 
     def __init__(
         self,
-        node: Node,
+        replica: Replica,
         methods: Methods,
         authenticator: Authenticator,
         key_waiters: KeyWaiters,
@@ -86,7 +86,7 @@ class LockQueue:
     ) -> None:
         self._authenticator = authenticator
         self.key_waiters = key_waiters
-        self._node = node
+        self._replica = replica
         self._methods = methods
         self._budget = budget
 
@@ -229,11 +229,11 @@ class LockQueue:
         Local state suffices: it contains the contender's key, no earlier key can appear, and deletions are
         final.
         """
-        search = restarting(lambda: self._node.machine, partial(_last_before, waiter))
+        search = restarting(lambda: self._replica.machine, partial(_last_before, waiter))
         return await self._budget.run(search)
 
     def _exists(self, key: bytes, create_revision: int) -> bool:
-        record = self._node.machine.store.latest(key)
+        record = self._replica.machine.store.latest(key)
         return record is not None and record.create_revision == create_revision
 
     def _withdraw(self, waiter: Waiter, client: Credentials) -> None:

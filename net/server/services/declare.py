@@ -22,7 +22,7 @@ CALLS_MAX: Final = 10_000
 
 #: The only methods whose handlers are callbacks. They carry nearly all of a cluster's load, and a task would
 #: double their cost: about 30 µs per call. A callback cannot wait, so it passes the rest of its work on to
-#: the node, and it must check permissions again in the step that reads.
+#: the replica, and it must check permissions again in the step that reads.
 CALLBACKS: Final = frozenset({
     "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn",
     "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseKeepAlive",

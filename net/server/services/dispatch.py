@@ -24,7 +24,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.common.fairness import Shares
 from tercet.net.common.response_memory import SMALL_BYTES
 from tercet.net.common.tasks import in_background
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator, Credentials, Permission
 from tercet.net.telemetry.request_record import RequestRecord
 from tercet.net.world import Probe
@@ -54,7 +54,7 @@ class Dispatcher:
     PENDING_WORK = ("_calls", "_request_bytes")
 
     def __init__(
-        self, probe: Probe, node: Node, authenticator: Authenticator, responses: ResponseWriter,
+        self, probe: Probe, replica: Replica, authenticator: Authenticator, responses: ResponseWriter,
         reads: ReadScheduler, traffic: TrafficMonitor, recorder: RequestRecorder,
     ) -> None:  # fmt: skip
         """Create a dispatcher without methods. ``add`` fills ``unary``, ``stream`` and ``rules``."""
@@ -63,7 +63,7 @@ class Dispatcher:
         self.rules: dict[str, Rule] = {}
         self.is_authenticated = authenticator.is_known
         self._probe = probe
-        self._node = node
+        self._replica = replica
         self._authenticator = authenticator
         self._behavior = authenticator.behavior
         self._responses = responses
@@ -109,7 +109,7 @@ class Dispatcher:
         self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
     ) -> None:
         """Admit and authorize a call, run its handler, and respond. An exception fails the call."""
-        caller = Caller(call, self._node, self._authenticator, self._reads)
+        caller = Caller(call, self._replica, self._authenticator, self._reads)
         try:
             self._admit(rule, call)
             with self._counted(rule, call):
@@ -195,7 +195,7 @@ class Dispatcher:
 
         The result runs for nearly every request, so it skips the checks that cannot fail.
         """
-        node = self._node
+        replica = self._replica
         authenticator = self._authenticator
         responses = self._responses
         path = rule.path
@@ -213,16 +213,20 @@ class Dispatcher:
             if path in recorded_paths:
                 call = wrap(path, call)
             try:
-                if node.is_learner or node.is_displaced or not node.leader_id:  # else ``_admit`` passes
+                if (
+                    replica.is_learner or replica.is_displaced or not replica.leader_id
+                ):  # else ``_admit`` passes
                     self._admit(rule, call)
                 metadata = call.metadata
                 # A token is checked even while auth seems disabled, because this member may lag.
-                needs_auth = node.machine.auth.enabled or "token" in metadata or "authorization" in metadata
+                needs_auth = (
+                    replica.machine.auth.enabled or "token" in metadata or "authorization" in metadata
+                )
                 if not needs_auth:
                     handler(call)
                 elif authenticator.token_is_ahead(call):
                     # This member has yet to apply the entry that issued the token, so it catches up first.
-                    node.requests.read_index(
+                    replica.requests.read_index(
                         partial(responses.resume, call, authorize_and_handle, ()), call.deadline
                     )
                 else:
@@ -234,11 +238,11 @@ class Dispatcher:
 
     def _admit(self, rule: Rule, call: Credentials) -> None:
         """Raise ``RpcError`` if this member cannot serve the call now."""
-        if self._node.is_displaced and not rule.path.endswith(_DIAGNOSTICS):
+        if self._replica.is_displaced and not rule.path.endswith(_DIAGNOSTICS):
             raise rpc_errors.DISPLACED.fresh()
-        if self._node.is_learner and not rule.on_learner:
+        if self._replica.is_learner and not rule.on_learner:
             raise self._behavior.learner_error.fresh()
-        if not self._node.leader_id and call.metadata.get("hasleader") == "true":
+        if not self._replica.leader_id and call.metadata.get("hasleader") == "true":
             raise rpc_errors.NO_LEADER.fresh()
 
     @contextmanager
@@ -298,5 +302,5 @@ class Dispatcher:
         if isinstance(response, Reply):
             return response
         needs_header = "header" in response.DESCRIPTOR.fields_by_name and not response.HasField("header")
-        revision = self._node.machine.revision if needs_header else None
+        revision = self._replica.machine.revision if needs_header else None
         return Reply(revision, (response.SerializeToString(),))

@@ -11,7 +11,7 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.versions import minor_version
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from .caller import Caller
 from .declare import Access, unary
@@ -28,8 +28,8 @@ _UNKNOWN_ACTION = RpcRejected(Status.UNKNOWN, "etcdserver: unknown method")
 class DowngradeService:
     """The Downgrade method of one member."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
 
     @unary("/etcdserverpb.Maintenance/Downgrade", access=Access.ADMIN)
     async def downgrade(self, request: rpc.DowngradeRequest, caller: Caller) -> rpc.DowngradeResponse:
@@ -45,7 +45,7 @@ class DowngradeService:
         target = "" if is_cancel else self._check_target(wanted)
         if request.action != rpc.DowngradeRequest.VALIDATE:
             await caller.propose(Command.DOWNGRADE, internal.Downgrade(target=target).SerializeToString())
-        major_and_minor, _, _patch = self._node.machine.cluster_version.rpartition(".")
+        major_and_minor, _, _patch = self._replica.machine.cluster_version.rpartition(".")
         return rpc.DowngradeResponse(version=major_and_minor)
 
     def _check_target(self, wanted: tuple[int, int] | None) -> str:
@@ -54,12 +54,12 @@ class DowngradeService:
         Raises:
             RpcError: ``wanted`` is another version, or a downgrade is in progress.
         """
-        current = minor_version(self._node.machine.cluster_version)
+        current = minor_version(self._replica.machine.cluster_version)
         if current is None:
             raise _NO_VERSION.fresh()
         major, minor = current
         if wanted != (major, minor - 1):
             raise _INVALID_TARGET.fresh()
-        if self._node.machine.downgrade:
+        if self._replica.machine.downgrade:
             raise _IN_PROGRESS.fresh()
         return f"{major}.{minor - 1}.0"

@@ -14,7 +14,7 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.mvcc.record import Event, Record
 from tercet.core.mvcc.watch_index import WatchIndex
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 #: Start and exclusive end; None means unbounded.
 Range = tuple[bytes, "bytes | None"]
@@ -41,8 +41,8 @@ class KeyWaiters:
 
     PENDING_WORK = ("_waiting", "_index", "_unsubscribe", "_stopped")
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
         self._index: WatchIndex[int] = WatchIndex()
         self._waiting: dict[int, KeyWaiter] = {}
         self._last_waiter_id = 0
@@ -67,7 +67,7 @@ class KeyWaiters:
         for start, end in ranges:
             self._index.add(start, end, waiter_id)
         if self._unsubscribe is None:
-            self._unsubscribe = self._node.subscribe(self._publish)
+            self._unsubscribe = self._replica.subscribe(self._publish)
         try:
             await waiter.woken.wait()
         finally:
@@ -86,7 +86,7 @@ class KeyWaiters:
             RpcError: COMPACTED if such an event may be gone; STOPPED if the member is stopping.
         """
         while True:
-            store = self._node.machine.store
+            store = self._replica.machine.store
             if revision < store.compacted:
                 raise rpc_errors.COMPACTED.fresh()
             if revision > store.revision:
@@ -105,7 +105,7 @@ class KeyWaiters:
 
     def record_at(self, key: bytes, revision: int) -> Record:
         """Return the record of a key that existed at ``revision``. Raises ``RpcError`` (COMPACTED)."""
-        store = self._node.machine.store
+        store = self._replica.machine.store
         record = store.at(key, revision) if revision >= store.compacted else None
         if record is None:
             raise rpc_errors.COMPACTED.fresh()
@@ -117,7 +117,7 @@ class KeyWaiters:
         Raises:
             RpcError: COMPACTED if the record was compacted since the caller received the event.
         """
-        store = self._node.machine.store
+        store = self._replica.machine.store
         if store.may_lack(record):
             raise rpc_errors.COMPACTED.fresh()
         return store.data_of(record)
@@ -128,7 +128,7 @@ class KeyWaiters:
         self.wake_all(0)
 
     def _leave(self, waiter_id: int, ranges: Sequence[Range]) -> None:
-        """Unregister a waiter. After the last one, unsubscribe from the node's events."""
+        """Unregister a waiter. After the last one, unsubscribe from the replica's events."""
         del self._waiting[waiter_id]
         for start, end in ranges:
             self._index.remove(start, end, waiter_id)

@@ -22,7 +22,7 @@ from tercet.core.mvcc.multi_get import as_multi_get
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, NO_SPACE, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.future import wait_for
+from tercet.net.replica.future import wait_for
 from tercet.net.server.auth.authenticator import Authenticator, as_user
 from tercet.net.server.parts import MemberParts
 
@@ -91,7 +91,7 @@ class KvService:
         self._read_scheduler = read_scheduler
         self._write_queue = write_queue
         self._quota = quota
-        self._node = parts.node
+        self._replica = parts.replica
         self._committer = parts.committer
         self._responses = responses
         self._authenticator = authenticator
@@ -109,10 +109,10 @@ class KvService:
             raise error.fresh()
         if request.serializable:
             self._read_range(call, request)
-        elif self._node.is_learner:
+        elif self._replica.is_learner:
             raise self._authenticator.behavior.learner_error.fresh()
         else:
-            self._node.requests.read_index(
+            self._replica.requests.read_index(
                 partial(self._resume_or_fail, call, self._read_range, (request,)), call.deadline
             )
 
@@ -149,7 +149,7 @@ class KvService:
         the memory of its bytes.
         """
         # A client reads the cluster ID with an empty transaction before it sends its password.
-        if self._node.is_learner and call.message:
+        if self._replica.is_learner and call.message:
             raise self._authenticator.behavior.learner_error.fresh()
         request = _parse_txn(call.message)
         gets = as_multi_get(request, self._max_txn_ops)
@@ -192,7 +192,7 @@ class KvService:
         if summary.can_write and (self._quota.near_limit or self._write_queue.credit <= 0):
             quota_bytes = yield from txn_cost(request, Pace())
         needs_permission_check = False
-        if self._node.machine.auth.enabled:
+        if self._replica.machine.auth.enabled:
             needs_permission_check = yield from narrow_empty_ranges(request, Pace())
         return _CheckedTxn(
             request,
@@ -208,7 +208,7 @@ class KvService:
         If it needs a permission check, the read scheduler runs that first, and then calls this method again.
         """
         if txn.needs_permission_check:
-            machine = self._node.machine
+            machine = self._replica.machine
             steps = require_txn(machine.auth, self._authenticator.identify(call), txn.request, machine.lessor)
             permitted = msgspec.structs.replace(txn, needs_permission_check=False)
             self._read_scheduler.enqueue(call, steps, lambda _: self._run_txn(call, permitted))
@@ -221,7 +221,7 @@ class KvService:
 
     def _after_read_index(self, call: UnaryCall, read: Callable[[UnaryCall], None]) -> None:
         """Call ``read`` once the local state is current, or fail the call."""
-        self._node.requests.read_index(partial(self._resume_or_fail, call, read, ()), call.deadline)
+        self._replica.requests.read_index(partial(self._resume_or_fail, call, read, ()), call.deadline)
 
     def _write(self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int) -> None:
         """Propose a write now, or queue it while the backlog is too large (``write_queue``).
@@ -251,18 +251,18 @@ class KvService:
             # decide only after ReadIndex.
             arguments = (kind, quota_bytes, kept_values, deadline)
             retry = partial(self._resume_or_fail, call, self._propose_if_disarmed, arguments)
-            self._node.requests.read_index(retry, deadline)
+            self._replica.requests.read_index(retry, deadline)
             return
         done = partial(self._respond_to_write, call)
         if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
             return
         payload = call.message
-        if self._node.machine.auth.enabled or self._always_authenticates:
+        if self._replica.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
         if kept_values:  # the values that these puts copy count toward the backlog until they are applied
             release = self._write_queue.reserve(kept_values)
             done = partial(self._release_and_finish, release, call)
-        self._node.requests.propose(kind, payload, done, deadline, call.client, call)
+        self._replica.requests.propose(kind, payload, done, deadline, call.client, call)
 
     def _propose_if_disarmed(
         self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int, deadline: float | None
@@ -289,7 +289,7 @@ class KvService:
         if self._read_scheduler.is_full(call):
             self._start_read_txn(call, is_cheap=True)
             return
-        machine = self._node.machine
+        machine = self._replica.machine
         if machine.auth.enabled or self._always_authenticates:
             for get in gets:
                 self._authorize_range(call, get)
@@ -316,12 +316,12 @@ class KvService:
         """Raise ``RpcError`` unless the caller may read the range now."""
         user = self._authenticator.identify(call)
         end = end_to_check(request.key, request.range_end)
-        if error := check_keys(self._node.machine.auth, user, request.key, end, READ):
+        if error := check_keys(self._replica.machine.auth, user, request.key, end, READ):
             raise error.fresh()
 
     def _read_range(self, call: UnaryCall, request: rpc.RangeRequest) -> None:
         """Respond from the current state: inline for a small range, otherwise through the scheduler."""
-        machine = self._node.machine
+        machine = self._replica.machine
         if machine.auth.enabled or self._always_authenticates:
             self._authorize_range(call, request)
         is_long = request.range_end and machine.range_is_long(request)
@@ -368,7 +368,7 @@ class KvService:
     ) -> None:
         """Let the read scheduler run the steps of ``begin`` and send their result."""
         self._read_scheduler.start_read(
-            call, lambda: self._node.machine, begin, self._responses.reply_in_parts, bytes_max, is_cheap
+            call, lambda: self._replica.machine, begin, self._responses.reply_in_parts, bytes_max, is_cheap
         )
 
 

@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.common.call import UnaryCall
 from tercet.net.common.fairness import Slots
 from tercet.net.common.tasks import Tasks
-from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.replica.peer_calls import PeerCalls
 from tercet.net.world import World
 
 _RETRY_SECONDS: Final = 0.05

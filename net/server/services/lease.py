@@ -19,8 +19,8 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, sorted_in_pages
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.node.fitness import Problem
-from tercet.net.node.node import Node
+from tercet.net.replica.fitness import Problem
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator
 
 from ...common.call import UnaryCall
@@ -44,7 +44,7 @@ class LeaseService:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         responses: ResponseWriter,
         authenticator: Authenticator,
         expirer: LeaseExpirer,
@@ -61,7 +61,7 @@ class LeaseService:
             election_timeout_ms: Determines the minimum TTL of a lease.
             limits: Bound the renewals that wait and that are in flight.
         """
-        self._node = node
+        self._replica = replica
         self._read_scheduler = read_scheduler
         self._responses = responses
         self._authenticator = authenticator
@@ -70,7 +70,7 @@ class LeaseService:
         self._quota = quota
         self._ids = world.rng.stream("lease-ids")
         self._minimum_ttl = minimum_ttl(election_timeout_ms)
-        self._renewals = Renewals(world, node, responses, authenticator, leader, read_scheduler, limits)
+        self._renewals = Renewals(world, replica, responses, authenticator, leader, read_scheduler, limits)
 
     @callback("/etcdserverpb.Lease/LeaseGrant", access=Access.USER)
     def grant(self, call: UnaryCall) -> None:
@@ -86,13 +86,13 @@ class LeaseService:
             request.ID = self._unused_id()
         done = partial(self._on_granted, call)
         payload = request.SerializeToString()
-        self._node.requests.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
+        self._replica.requests.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
 
     def _unused_id(self) -> int:
         """Return a random ID that no applied lease has."""
         while True:
             lease_id = 1 << 62 | self._ids.getrandbits(62)  # always 16 hexadecimal digits
-            if lease_id not in self._node.machine.lessor:
+            if lease_id not in self._replica.machine.lessor:
                 return lease_id
 
     def _on_granted(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
@@ -140,14 +140,14 @@ class LeaseService:
             await caller.read_index()
             return await caller.read(partial(_add_keys, request.ID, leader_response, caller))
         caller.recheck()
-        return Reply(self._node.machine.revision, [leader_response])
+        return Reply(self._replica.machine.revision, [leader_response])
 
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
     def keep_alive(self, batch: RequestBatch) -> None:
         """Serve requests of a keep-alive stream. The user must be allowed to write each lease's keys."""
         # A client of only this member could neither release a lock nor see its turn, and would block the
         # other contenders until an operator makes room. A stalled disk often recovers, so it costs no lease.
-        fitness = self._node.fitness
+        fitness = self._replica.fitness
         if fitness.problem is Problem.NO_SPACE and fitness.rejects_requests:
             raise rpc_errors.PAUSED.fresh()
         self._renewals.start(batch)

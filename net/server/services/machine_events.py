@@ -21,7 +21,7 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
 from tercet.net.statemachine.operations import unavailability_error
 from tercet.net.statemachine.rewrite import deliverable_events
@@ -50,15 +50,15 @@ class MachineEventService:
     COMPONENTS = ("_fanout",)
     PENDING_WORK = ("_waiting",)
 
-    def __init__(self, clock: Clock, node: Node, classes: Collection[str]) -> None:
+    def __init__(self, clock: Clock, replica: Replica, classes: Collection[str]) -> None:
         self._classes = classes
         self._clock = clock
-        self._node = node
+        self._replica = replica
         #: The waiting requests, by their position.
         self._waiting: dict[_Cursor, dict[trio.Event, None]] = {}
         self._fanout = Fanout(trio.Event.set)
         self.run = self._fanout.run
-        node.on_applied.append(self._on_applied)
+        replica.on_applied.append(self._on_applied)
 
     @unary("/tercetpb.Machines/Events", access=Access.USER, may_block=True)
     async def events(self, request: rpc.EventsRequest, caller: Caller) -> Reply:
@@ -72,13 +72,13 @@ class MachineEventService:
                 await self._wait_for_event(_Cursor(request.machine, request.after))
         # An event that awaits its conversion is left out of the response. Without a delay, the client would
         # repeat the request in a busy loop.
-        if wants_events and _is_converting(self._node.machine, request.machine, request.after):
+        if wants_events and _is_converting(self._replica.machine, request.machine, request.after):
             await self._clock.sleep(_CONVERSION_PAUSE_SECONDS)
         return await caller.read(partial(_read_events, request))
 
     def _require_available(self, machine_name: str) -> None:
         """Raise ``RpcError`` if the state machine is unknown, or is being imported, renamed or deleted."""
-        groups = self._node.machine.custom.groups
+        groups = self._replica.machine.custom.groups
         if error := unavailability_error(groups, machine_name):
             raise error
         stored_names = [name.decode() for name in groups.get(SCHEMAS, ())]
@@ -110,7 +110,7 @@ class MachineEventService:
                     self._fanout.notify(arrived)
 
     def _has_events(self, name: str, after: int) -> bool:
-        return _log_of(self._node.machine, name).last != after
+        return _log_of(self._replica.machine, name).last != after
 
 
 def _log_of(machine: Machine, name: str) -> EventLog:

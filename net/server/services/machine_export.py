@@ -15,8 +15,8 @@ from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.fairness import Shares
 from tercet.net.common.response_memory import account_of
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.replica import Replica
 from tercet.net.statemachine.compatibility import contents_of
 from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
 from tercet.net.statemachine.operations import groups_of, require_schema_row
@@ -36,21 +36,21 @@ class MachineExportService:
 
     PENDING_WORK = ("_exports",)
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
         self._exports = Shares()  # by connection
 
     @server_stream("/tercetpb.Machines/Export", access=Access.ADMIN)
     async def export(self, request: rpc.ExportRequest, caller: StreamCaller) -> None:
         """Stream a linearizable snapshot of the rows, as fast as the client reads it."""
-        await wait_for(partial(self._node.requests.read_index, deadline=None))
+        await wait_for(partial(self._replica.requests.read_index, deadline=None))
         caller.recheck()
         account = account_of(caller.call)
         if not self._exports.admits(account, EXPORTS_MAX):
             raise TOO_MANY_REQUESTS.fresh()
         self._exports.add(account, 1)
         try:
-            for message in export_messages(self._node.machine.custom.groups, request.machine):
+            for message in export_messages(self._replica.machine.custom.groups, request.machine):
                 await caller.send(message.SerializeToString())
                 await trio.lowlevel.checkpoint()
         finally:

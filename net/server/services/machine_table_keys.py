@@ -23,7 +23,7 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.statemachine.layout import SCHEMAS, Rows
 from tercet.net.statemachine.operations import require_schema_row
 from tercet.net.statemachine.schema import Schema
@@ -89,16 +89,16 @@ class TableKeyService:
     COMPONENTS = ("_fanout",)
     PENDING_WORK = ("_waiting",)
 
-    def __init__(self, world: World, node: Node) -> None:
+    def __init__(self, world: World, replica: Replica) -> None:
         self._world = world
-        self._node = node
+        self._replica = replica
         self._feeds: dict[str, _Feed] = {}  # by group. All missing tables share the empty group "".
         self._waiting: dict[_Feed, dict[trio.Event, None]] = {}
         self._schemas: Group | None = None  # as of the last ``_advance_feeds``
         self._fanout = Fanout(trio.Event.set)
         self.run = self._fanout.run
-        node.on_applied.append(self._advance_feeds)
-        node.on_installed.append(lambda _: self._advance_feeds())
+        replica.on_applied.append(self._advance_feeds)
+        replica.on_installed.append(lambda _: self._advance_feeds())
 
     @unary("/tercetpb.Machines/TableKeys", access=Access.USER, may_block=True)
     async def table_keys(self, request: rpc.TableKeysRequest, caller: Caller) -> Reply:
@@ -121,7 +121,7 @@ class TableKeyService:
     def _open_feed(self, request: rpc.TableKeysRequest) -> tuple[_Feed, str]:
         """Return the current feed of a table, and why the table is missing, or "" if it exists."""
         self._advance_feeds()
-        groups = self._node.machine.custom.groups
+        groups = self._replica.machine.custom.groups
         group = problem = ""
         try:
             group = _group_of(groups, request)
@@ -146,7 +146,7 @@ class TableKeyService:
 
     def _advance_feeds(self) -> None:
         """Record the applied changes, wake the requests that they concern, and drop unused feeds."""
-        groups = self._node.machine.custom.groups
+        groups = self._replica.machine.custom.groups
         has_new_schemas = groups.get(SCHEMAS) is not self._schemas  # a field may now name another group
         self._schemas = groups.get(SCHEMAS)
         for group, feed in list(self._feeds.items()):

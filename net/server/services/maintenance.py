@@ -21,7 +21,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import FORWARD_TRANSFER
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
-from tercet.net.node.future import Future
+from tercet.net.replica.future import Future
 from tercet.net.server.parts import MemberParts
 
 from ...config.member_config import MemberConfig
@@ -60,7 +60,7 @@ class MaintenanceService:
             on_defragment: Gets True when a requested defragmentation starts, and False when it ends.
         """
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._parts = parts
         self._config = config
         self._behavior = config.behavior
@@ -68,16 +68,16 @@ class MaintenanceService:
         self._defragmented: Future[None] | None = None  # the calls that the next defragmentation serves
         self._waker = Waker()  # wakes ``run``
         self._schedule = DefragSchedule(world, parts.committer, quota, is_enabled=config.auto_defrag)
-        self._turns = DefragTurns(world.clock, parts.node, parts.peer_calls, self._schedule)
+        self._turns = DefragTurns(world.clock, parts.replica, parts.peer_calls, self._schedule)
         self._turn_request_scope = trio.CancelScope()  # of the latest request for a turn
         parts.committer.on_commit.append(self._update_schedule)
 
     @unary(_SERVICE + "Status", access=Access.USER_SINCE_3_5, on_learner=True)
     async def status(self, request: rpc.StatusRequest, caller: Caller) -> rpc.StatusResponse:
         """Respond with this member's local status. No leader is required."""
-        node = self._node
-        machine = node.machine
-        errors = [] if node.durable_leader_id else ["etcdserver: no leader"]
+        replica = self._replica
+        machine = replica.machine
+        errors = [] if replica.durable_leader_id else ["etcdserver: no leader"]
         # Older releases of etcd end the text of an alarm with a space.
         suffix = "" if self._behavior.trimmed_alarm_text else " "
         errors += [f"memberID:{alarm.member} alarm:{alarm.name}{suffix}" for alarm in machine.alarms]
@@ -85,13 +85,13 @@ class MaintenanceService:
         response = rpc.StatusResponse(
             version=self._config.reported_version,
             dbSize=size,
-            leader=node.durable_leader_id,
-            raftIndex=node.commit_index,
-            raftTerm=node.durable_term,
-            raftAppliedIndex=node.applied_index,
+            leader=replica.durable_leader_id,
+            raftIndex=replica.commit_index,
+            raftTerm=replica.durable_term,
+            raftAppliedIndex=replica.applied_index,
             errors=errors,
             dbSizeInUse=size_in_use,
-            isLearner=node.is_learner,
+            isLearner=replica.is_learner,
         )
         if self._behavior.storage_fields:
             response.storageVersion = machine.cluster_version
@@ -230,26 +230,26 @@ class MaintenanceService:
         As in etcd, a follower rejects the request, unless the client sets ``FORWARD_TRANSFER`` or the leader
         has no client port.
         """
-        node = self._node
+        replica = self._replica
         clock = self._world.clock
         target = request.targetID
         may_forward = caller.call.metadata.get(FORWARD_TRANSFER) == "true"
-        if not node.is_leader:
-            leader = node.machine.members.get(node.leader_id)
+        if not replica.is_leader:
+            leader = replica.machine.members.get(replica.leader_id)
             if not may_forward and (leader is None or leader.client_urls != NO_CLIENT_PORT):
                 raise rpc_errors.NOT_LEADER.fresh()
-        if may_forward or not node.is_leader:
+        if may_forward or not replica.is_leader:
             await caller.read_index()  # an isolated member may take the target for the leader
-        voters = {voter.id for voter in node.machine.members.voters()}
-        successors = voters - {node.leader_id} if may_forward and not target else voters & {target}
+        voters = {voter.id for voter in replica.machine.members.voters()}
+        successors = voters - {replica.leader_id} if may_forward and not target else voters & {target}
         if not successors:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.fresh()
-        if node.leader_id not in successors:
-            node.transfer_leadership(target)
+        if replica.leader_id not in successors:
+            replica.transfer_leadership(target)
             with clock.timeout(self._config.request_timeout):
-                while node.leader_id not in successors:
+                while replica.leader_id not in successors:
                     await clock.sleep(TRANSFER_POLL_SECONDS)
-            if node.leader_id not in successors:
+            if replica.leader_id not in successors:
                 raise TRANSFER_TOO_LONG.fresh()
         return Reply(None)
 

@@ -26,8 +26,8 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
 from tercet.net.common.tasks import in_background
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.replica import Replica
 
 from ...common.response_memory import SMALL_BYTES, Account, Reservation, account_of
 from ...world import Clock
@@ -51,9 +51,9 @@ class RangeStreamService:
 
     PENDING_WORK = ("_attempting", "_waiting")
 
-    def __init__(self, clock: Clock, node: Node, responses: ResponseWriter) -> None:
+    def __init__(self, clock: Clock, replica: Replica, responses: ResponseWriter) -> None:
         self._clock = clock
-        self._node = node
+        self._replica = replica
         self._responses = responses
         self._waiting = 0
         self._attempting: set[Account] = set()
@@ -64,9 +64,9 @@ class RangeStreamService:
         if error := check_range(request) or _check_supported(request):
             raise error.fresh()
         if not request.serializable:
-            if self._node.is_learner:
-                raise self._node.limits.learner_error.fresh()
-            await wait_for(self._node.requests.read_index)
+            if self._replica.is_learner:
+                raise self._replica.limits.learner_error.fresh()
+            await wait_for(self._replica.requests.read_index)
         end = end_to_check(request.key, request.range_end)
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))
         reserved_bytes = _SLICES * PAGE_BYTES
@@ -97,7 +97,7 @@ class RangeStreamService:
         """Reserve ``size`` bytes, call ``_send_slices``, and return whether that has sent the range."""
         with await self._reserve(account_of(caller.call), size) as reservation:
             caller.recheck()  # in the step that fixes the revision
-            revision = request.revision if request.revision > 0 else self._node.machine.revision
+            revision = request.revision if request.revision > 0 else self._replica.machine.revision
             async with in_background(partial(self._fail_when_compacted, revision)):
                 is_sent = await self._send_slices(request, caller, reservation, only_if_small=only_if_small)
         return is_sent
@@ -114,7 +114,7 @@ class RangeStreamService:
 
     async def _fail_when_compacted(self, revision: int) -> None:
         """End the stream after ``revision`` is compacted, even if the client has stopped reading."""
-        while self._node.machine.store.compacted <= revision:
+        while self._replica.machine.store.compacted <= revision:
             await self._clock.sleep(_GRACE_SECONDS)
         await self._clock.sleep(_GRACE_SECONDS)
         raise rpc_errors.COMPACTED.fresh()
@@ -131,7 +131,7 @@ class RangeStreamService:
 
         With ``only_if_small``, nothing is sent unless the range is one slice that fits in ``reservation``.
         """
-        machine = self._node.machine
+        machine = self._replica.machine
         header = self._responses.header(machine.revision)
         message = b""  # waits for further keys, because the last message must carry the header
         slices = machine.range_in_slices(request)
@@ -147,7 +147,7 @@ class RangeStreamService:
                     await caller.send(_stream_response(message))
                     message = b""
                 await trio.lowlevel.checkpoint()
-                if self._node.machine is not machine:  # a snapshot replaced the pinned revision
+                if self._replica.machine is not machine:  # a snapshot replaced the pinned revision
                     raise rpc_errors.COMPACTED.fresh()
                 message += b"".join((*kvs, count_and_more))
         finally:

@@ -31,7 +31,7 @@ from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
 from tercet.net.config.member_config import SharedLimits
 from tercet.net.connections.handler_errors import status_of
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator
 from tercet.net.world import World
 
@@ -83,7 +83,7 @@ class Renewals:
     PENDING_WORK = ("_queue", "_singles", "_pending", "_calls", "_single_calls")
 
     def __init__(
-        self, world: World, node: Node, responses: ResponseWriter, authenticator: Authenticator,
+        self, world: World, replica: Replica, responses: ResponseWriter, authenticator: Authenticator,
         leader: LeaderCalls, read_scheduler: ReadScheduler, limits: SharedLimits,
     ) -> None:  # fmt: skip
         """Create empty queues. A change of leader wakes ``run``, because it opens new windows.
@@ -93,7 +93,7 @@ class Renewals:
                 renewals in the queues and in calls together.
         """
         self._world = world
-        self._node = node
+        self._replica = replica
         self._responses = responses
         self._authenticator = authenticator
         self._leader = leader
@@ -108,7 +108,7 @@ class Renewals:
         self._calls: Counter[int] = Counter()
         self._single_calls: Counter[int] = Counter()
         self._waker = Waker()
-        node.on_soft_state.append(lambda _: self._wake_if_ready())
+        replica.on_soft_state.append(lambda _: self._wake_if_ready())
         self._reused_response = rpc.LeaseKeepAliveResponse()  # faster than a new message
 
     def start(self, batch: RequestBatch) -> None:
@@ -127,7 +127,7 @@ class Renewals:
         progress = _Progress(
             batch, ids, ttls=[0] * count, unsettled=count, failed_at=count, error=decode_error
         )
-        if self._node.machine.auth.enabled:
+        if self._replica.machine.auth.enabled:
             self._start_authorizing(progress, self._authenticator.identify(batch))
         else:
             self._enqueue(progress, range(count))
@@ -135,7 +135,7 @@ class Renewals:
     def _start_authorizing(self, progress: _Progress, user: Identity) -> None:
         """Start the permission checks as jobs of the read scheduler. Leases with many keys get their own."""
         batch = progress.batch
-        lessor = self._node.machine.lessor
+        lessor = self._replica.machine.lessor
         with_few_keys: list[int] = []
         with_many_keys: list[int] = []
         for position, lease in enumerate(map(lessor.get, progress.ids)):
@@ -167,7 +167,7 @@ class Renewals:
         for index, position in enumerate(positions):
             if progress.batch.responded:
                 return
-            machine = self._node.machine
+            machine = self._replica.machine
             lease_id = progress.ids[position]
             try:
                 identity = self._authenticator.renew(user, progress.batch)
@@ -177,7 +177,7 @@ class Renewals:
                 break
             permitted.append(position)
             # A snapshot may have replaced and closed ``machine`` between the steps of that check.
-            lease = self._node.machine.lessor.get(lease_id)
+            lease = self._replica.machine.lessor.get(lease_id)
             checked_in_step += 1 + (0 if lease is None else len(lease.keys))
             if checked_in_step >= PAGE_KEYS:
                 self._enqueue(progress, permitted)
@@ -197,10 +197,10 @@ class Renewals:
         self._wake_if_ready()
 
     def _can_forward_batch(self) -> bool:
-        return bool(self._queue) and self._calls[self._node.leader_id] < self._window
+        return bool(self._queue) and self._calls[self._replica.leader_id] < self._window
 
     def _can_forward_single(self) -> bool:
-        return bool(self._singles) and self._single_calls[self._node.leader_id] < self._window
+        return bool(self._singles) and self._single_calls[self._replica.leader_id] < self._window
 
     def _wake_if_ready(self) -> None:
         if self._can_forward_batch() or self._can_forward_single():
@@ -233,7 +233,7 @@ class Renewals:
             parts.append((progress, positions))
             for position in positions:
                 ids.append(progress.ids[position])
-        leader_id = self._node.leader_id
+        leader_id = self._replica.leader_id
         self._calls[leader_id] += 1
         done = partial(self._on_batch_response, leader_id, parts, len(ids))
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done)
@@ -273,7 +273,7 @@ class Renewals:
 
     def _forward_singles(self) -> None:
         """Send the renewals that need a call of their own, as many as their window allows."""
-        leader_id = self._node.leader_id
+        leader_id = self._replica.leader_id
         room = self._window - self._single_calls[leader_id]
         for _ in range(min(len(self._singles), room)):
             progress, position = self._singles.popleft()
@@ -309,7 +309,7 @@ class Renewals:
         progress.unsettled -= count
         if progress.unsettled or progress.batch.responded:
             return
-        header = self._responses.header(self._node.machine.revision)
+        header = self._responses.header(self._replica.machine.revision)
         response = self._reused_response
         responses = []
         for position in range(progress.failed_at):
@@ -321,7 +321,7 @@ class Renewals:
     def report_work(self, report: WorkReport) -> None:
         """Report the renewals on their way to the leader."""
         for queue, calls in ((self._queue, self._calls), (self._singles, self._single_calls)):
-            if queue and calls[self._node.leader_id] < self._window:
+            if queue and calls[self._replica.leader_id] < self._window:
                 report.queue(self, "renewals are queued", queue, self._waker.task)
         if report.is_audit:
             batches = self._calls.total()

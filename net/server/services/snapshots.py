@@ -24,8 +24,8 @@ from tercet.core.wire.services import SNAPSHOT_INTACT, SNAPSHOT_MODE
 
 from ...common.fairness import Shares
 from ...common.response_memory import Account, account_of
-from ...node.future import wait_for
-from ...node.node import Node
+from ...replica.future import wait_for
+from ...replica.replica import Replica
 from ...storage.views import ViewRevoked
 from ...world import World
 from ..parts import MemberParts
@@ -50,7 +50,7 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
 
     def __init__(self, parts: MemberParts, build: str) -> None:
         """Open a view of the last commit."""
-        node = parts.node
+        replica = parts.replica
         committer = parts.committer
         _, view = committer.view()
         self._view = view
@@ -59,7 +59,9 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         meta = decode_meta(row)
 
         def holds(key: bytes, revision: int, sub: int) -> bool:
-            return node.machine.store.holds(key, revision, sub)  # a received snapshot may replace the store
+            return replica.machine.store.holds(
+                key, revision, sub
+            )  # a received snapshot may replace the store
 
         # If the commit may still contain compacted records, the store must tell which ones to skip.
         is_compaction_stored = committer.has_stored_compaction(meta.compacted)
@@ -67,12 +69,12 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
             view,
             meta.compacted,
             holds=None if is_compaction_stored else holds,
-            compacted_now=lambda: node.machine.store.compacted,
+            compacted_now=lambda: replica.machine.store.compacted,
         )
         state = StoredState(view, meta, keys, build)
         self.buckets = state.buckets
-        if any(member.peers for member in node.members()):  # a restore cannot derive the ID from its flags
-            self.buckets = sorted([*state.buckets, (CLUSTER_ID + b"%016x" % node.cluster_id, no_entries)])
+        if any(member.peers for member in replica.members()):  # a restore cannot derive the ID from its flags
+            self.buckets = sorted([*state.buckets, (CLUSTER_ID + b"%016x" % replica.cluster_id, no_entries)])
         self.revision = meta.revision
         self.cluster_version = state.cluster_version
 
@@ -82,18 +84,18 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
 
 async def _open_view(world: World, parts: MemberParts) -> SnapshotView:
     """Return a view that includes every entry applied so far, and possibly later ones."""
-    await parts.committer.wait_saved(parts.node.machine.applied_index)
+    await parts.committer.wait_saved(parts.replica.machine.applied_index)
     return SnapshotView(parts, world.build)
 
 
-async def _confirm_revision(node: Node) -> int:
-    """Wait until the node has applied every acknowledged write, and return its revision.
+async def _confirm_revision(replica: Replica) -> int:
+    """Wait until the replica has applied every acknowledged write, and return its revision.
 
     Raises:
         RpcError: No quorum has confirmed that within the request timeout.
     """
-    await wait_for(node.requests.read_index)
-    return node.machine.revision
+    await wait_for(replica.requests.read_index)
+    return replica.machine.revision
 
 
 def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse]]:
@@ -149,18 +151,18 @@ class SnapshotService:
         """
         clock = self._world.clock
         started = clock.monotonic()
-        node = self._parts.node
+        replica = self._parts.replica
         must_be_intact = caller.call.metadata.get(SNAPSHOT_INTACT) == "true"
         mode = caller.call.metadata.get(SNAPSHOT_MODE)
         if mode == "current":
-            header = rpc.ResponseHeader(revision=await _confirm_revision(node))
+            header = rpc.ResponseHeader(revision=await _confirm_revision(replica))
             await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
         sent_at = started
         with self._counting_view(account_of(caller.call)), await _open_view(self._world, self._parts) as view:
             next_messages = partial(next, _messages_in_steps(view), None)  # returns None after the last step
             while (messages := await self._world.budget.call(next_messages)) is not None:
                 # Check at each step, because the alarm may be raised during a long download.
-                if must_be_intact and Alarm(node.member_id, rpc.CORRUPT) in node.machine.alarms:
+                if must_be_intact and Alarm(replica.member_id, rpc.CORRUPT) in replica.machine.alarms:
                     raise SNAPSHOT_CORRUPT.fresh()
                 # Show progress with an empty message, but only to a client that has set ``SNAPSHOT_MODE``.
                 # etcd's clients may take a message without remaining bytes for the last one.

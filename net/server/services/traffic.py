@@ -30,11 +30,11 @@ _CALLS_MAX: Final = 16
 
 
 class TrafficService:
-    """``tercetpb.Traffic`` of one member. Create one per node: it registers a peer call handler."""
+    """``tercetpb.Traffic`` of one member. Create one per member: it registers a peer call handler."""
 
     def __init__(self, world: World, parts: MemberParts, monitor: TrafficMonitor) -> None:
         self._world = world
-        self._node = parts.node
+        self._replica = parts.replica
         self._peer_calls = parts.peer_calls
         self._monitor = monitor
         parts.peer_calls.register(REPORT, self._serve_report)
@@ -48,7 +48,7 @@ class TrafficService:
             reports.append(await self._query(member_id, name))
 
         async with trio.open_nursery() as nursery:
-            for member in self._node.members():
+            for member in self._replica.members():
                 nursery.start_soon(collect, member.id, member.name or f"{member.id:x}")
         reports.sort(key=lambda report: (report.name, report.id))
         response = await self._world.compute.run(partial(summarize, reports))
@@ -57,9 +57,9 @@ class TrafficService:
 
     async def _query(self, member_id: int, name: str) -> MemberReport:
         """Return a member's report, or the reason why there is none."""
-        if member_id == self._node.member_id:
+        if member_id == self._replica.member_id:
             return MemberReport(member_id, name, self._monitor.report())
-        timeout = report_timeout(self._node, peer_timeouts=2)
+        timeout = report_timeout(self._replica, peer_timeouts=2)
         try:
             payload = await self._peer_calls.call_member(member_id, REPORT, b"", timeout)
             return MemberReport(member_id, name, msgspec.msgpack.decode(payload, type=Report))

@@ -38,8 +38,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import decode_varint
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import WorkReport
-from tercet.net.node.cooperative import restarting
-from tercet.net.node.node import Node
+from tercet.net.replica.cooperative import restarting
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator
 
 from ...common.call import StreamCall
@@ -95,7 +95,7 @@ class WatchService:
     def __init__(
         self,
         world: World,
-        member: Node,
+        member: Replica,
         responses: ResponseWriter,
         authenticator: Authenticator,
         traffic: TrafficMonitor,

@@ -107,7 +107,7 @@ class WatchHub:
     def _publish(self, events: Sequence[Event], revision: int) -> None:
         """Queue newly applied events, up to ``revision``, for their synced watchers, and wake the streams.
 
-        This runs in the node's task, so its work is bounded: beyond ``_MANY_EVENTS`` or ``_MAX_DELIVERIES``,
+        This runs in the Raft loop, so its work is bounded: beyond ``_MANY_EVENTS`` or ``_MAX_DELIVERIES``,
         the affected watchers read the remaining events from the store.
         """
         if not self._watchers:

@@ -43,10 +43,10 @@ class WatchRetention:
     def __init__(
         self, world: World, hub: WatchHub, limits: SharedLimits, on_applied: list[Callable[[], None]]
     ) -> None:
-        """Start observing the compactions that the node applies.
+        """Start observing the compactions that the replica applies.
 
         Args:
-            on_applied: The node's listeners, which it calls before a physical compaction can begin.
+            on_applied: The replica's listeners, which it calls before a physical compaction can begin.
         """
         self._world = world
         self._hub = hub

@@ -64,11 +64,11 @@ class WriteQueue:
     PENDING_WORK = ("_writes", "_queued_bytes", "_reserved_bytes")
 
     def __init__(self, clock: Clock, parts: MemberParts, responses: ResponseWriter) -> None:
-        """Create an empty queue, and subscribe it to backend commits and to the node's stop."""
+        """Create an empty queue, and subscribe it to backend commits and to the replica's stop."""
         #: Bytes that need no check. A writer subtracts its size, and calls ``admits`` if that is negative.
         self.credit = 0
         self._clock = clock
-        self._node = parts.node
+        self._replica = parts.replica
         self._committer = parts.committer
         self._flush = parts.flush
         self._responses = responses
@@ -85,7 +85,7 @@ class WriteQueue:
         # Wakes ``run`` for the first write and after a commit.
         self._waker = Waker()
         parts.committer.on_commit.append(self._on_commit)
-        parts.node.on_stopped.append(lambda: self._fail_expired(inf, rpc_errors.STOPPED))
+        parts.replica.on_stopped.append(lambda: self._fail_expired(inf, rpc_errors.STOPPED))
 
     def admits(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it.
@@ -101,7 +101,7 @@ class WriteQueue:
         self.credit = 0
         if size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES:
             return True
-        return self._node.is_stopping  # a member that is stopping queues no further write
+        return self._replica.is_stopping  # a member that is stopping queues no further write
 
     def reserve(self, kept_values: int) -> Callable[[], None]:
         """Count a proposal with this many ``ignore_value`` puts, until the returned function is called."""
@@ -141,7 +141,7 @@ class WriteQueue:
         if not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
             raise rpc_errors.TOO_MANY_REQUESTS.fresh()
         now = self._clock.monotonic()
-        deadline = now + self._node.limits.request_timeout
+        deadline = now + self._replica.limits.request_timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
         if not self._writes:  # the first waiting write hurries the backend commit that makes room
@@ -166,7 +166,7 @@ class WriteQueue:
 
     def _backlog(self) -> int:
         """Return the estimated bytes of the writes that are proposed or applied, but not yet saved."""
-        return self._node.requests.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
+        return self._replica.requests.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
 
     def _on_commit(self) -> None:
         """Give the waiting writes and entries their share of a backend commit, and hurry the next one."""
@@ -184,7 +184,7 @@ class WriteQueue:
         unsaved writes of other members could keep the backlog full, and starve the waiting writes.
         """
         if self._guaranteed_bytes > 0:
-            return self._node.requests.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
+            return self._replica.requests.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
         return self._backlog() < BACKLOG_BYTES
 
     def _propose_step(self) -> bool:

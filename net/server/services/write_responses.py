@@ -18,7 +18,7 @@ from tercet.core.mvcc.responses import References
 from tercet.core.rpc_errors import RESPONSE_DISCARDED, RpcError
 from tercet.net.common.response_memory import SMALL_BYTES
 from tercet.net.common.wakeup import Waker
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Clock
 
 from ...common.call import UnaryCall
@@ -38,9 +38,11 @@ class WriteResponses:
 
     PENDING_WORK = ("_pinned",)
 
-    def __init__(self, clock: Clock, node: Node, responses: ResponseWriter, reads: ReadScheduler) -> None:
+    def __init__(
+        self, clock: Clock, replica: Replica, responses: ResponseWriter, reads: ReadScheduler
+    ) -> None:
         self._clock = clock
-        self._node = node
+        self._replica = replica
         self._responses = responses
         self._reads = reads
         # The jobs that hold a pin.
@@ -67,7 +69,7 @@ class WriteResponses:
 
     def _respond(self, call: UnaryCall, revision: int, references: References) -> None:
         """Send the response now if it is small and takes one step. Otherwise start a job for it."""
-        machine = self._node.machine
+        machine = self._replica.machine
         result = run_first_step(machine.encode_response(references))
         if not isinstance(result, list):  # more steps remain; the job starts again, with a reservation
             result.close()
@@ -86,7 +88,7 @@ class WriteResponses:
             self._responses.reply_in_parts(call, revision, parts)
 
         self._reads.start_read(
-            cast(UnaryCall, job), lambda: self._node.machine, job.encode, reply, RESPONSE_BYTES_MAX
+            cast(UnaryCall, job), lambda: self._replica.machine, job.encode, reply, RESPONSE_BYTES_MAX
         )
 
     async def run(self) -> None:

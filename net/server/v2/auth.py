@@ -21,8 +21,8 @@ from tercet.core.v2.auth import ENABLED, GUEST, ROOT, SETUP, User, enabled, find
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.tree import Tree
 from tercet.core.v2.values import Event, Write
-from tercet.net.node.future import Future
-from tercet.net.node.node import Node
+from tercet.net.replica.future import Future
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.passwords import Passwords
 
 from ..diagnostics.recorder import RequestRecorder
@@ -36,21 +36,21 @@ class Access:
 
     COMPONENTS = ("_passwords",)
 
-    def __init__(self, node: Node, passwords: Passwords, recorder: RequestRecorder) -> None:
+    def __init__(self, replica: Replica, passwords: Passwords, recorder: RequestRecorder) -> None:
         self._recorder = recorder
-        self._node = node
+        self._replica = replica
         self._passwords = passwords
         self._verified: OrderedDict[bytes, None] = OrderedDict()  # LRU cache of verified passwords
 
     @property
     def tree(self) -> Tree:
         """This member's tree of users and roles."""
-        return self._node.machine.v2.secrets
+        return self._replica.machine.v2.secrets
 
     @property
     def auth_enabled(self) -> bool:
         """Whether v2 auth is enabled."""
-        return enabled(self._node.machine.v2.secrets)  # hot path: evaluated for every request
+        return enabled(self._replica.machine.v2.secrets)  # hot path: evaluated for every request
 
     async def is_root(self, request: Request) -> bool:
         """Return whether the request may change members and users."""
@@ -165,7 +165,7 @@ class Access:
                 raise
 
     async def _write(self, request: Request, change: Write) -> None:
-        await write(self._node, change, request.record)
+        await write(self._replica, change, request.record)
 
 
 def _parse_basic_auth(header: str) -> tuple[str, str] | None:
@@ -180,7 +180,7 @@ def _parse_basic_auth(header: str) -> tuple[str, str] | None:
     return name, password
 
 
-async def write(node: Node, request: Write, origin: object = None) -> tuple[Event, int]:
+async def write(replica: Replica, request: Write, origin: object = None) -> tuple[Event, int]:
     """Replicate a write. ``origin`` is as in ``Requests.propose``.
 
     Returns:
@@ -193,9 +193,9 @@ async def write(node: Node, request: Write, origin: object = None) -> tuple[Even
     result: Future[tuple[Event, int]] = Future()
 
     def finish(outcome: ApplyResult | RpcError) -> None:
-        store = node.machine.v2  # nothing was applied since, so the last event is this write's
+        store = replica.machine.v2  # nothing was applied since, so the last event is this write's
         error = outcome if isinstance(outcome, RpcError) else outcome.error
         result.set(error or (store.last_event, store.index))
 
-    node.requests.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
+    replica.requests.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
     return await result.wait()

@@ -26,8 +26,8 @@ from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.tree import Tree
 from tercet.core.v2.values import Event, Node, Write
 from tercet.net.common.response_memory import SMALL_BYTES, Account, Reservation, account_of
-from tercet.net.node.future import wait_for
-from tercet.net.node.node import Node as Member
+from tercet.net.replica.future import wait_for
+from tercet.net.replica.replica import Replica
 from tercet.net.storage.quota import Quota
 
 from ...connections.handler_errors import status_of
@@ -79,7 +79,7 @@ class KeysHandler:
     def __init__(
         self,
         world: World,
-        node: Member,
+        replica: Replica,
         access: Access,
         quota: Quota,
         write_queue: WriteQueue,
@@ -90,7 +90,7 @@ class KeysHandler:
         self._compute = world.compute
         self._probe = world.probe
         self._write_queue = write_queue
-        self._node = node
+        self._replica = replica
         self._access = access
         self._quota = quota
         self._cluster = cluster
@@ -103,7 +103,7 @@ class KeysHandler:
         # The last result of ``_header_lines``, and the store index, commit index and term that it shows.
         self._last_position = (-1, 0, 0)
         self._last_header_lines = b""
-        self.watchers = Watchers(lambda: node.machine.v2)
+        self.watchers = Watchers(lambda: replica.machine.v2)
         self.received: defaultdict[str, int] = defaultdict(int)  # valid requests, by method
 
     # ---- in the connection's task
@@ -136,7 +136,7 @@ class KeysHandler:
     async def _read(self, read: Read, is_allowed: Callable[[], bool], account: Account) -> Response:
         """Build the response to a read, once the member has memory for it."""
         if read.quorum:
-            await wait_for(self._node.requests.read_index)
+            await wait_for(self._replica.requests.read_index)
         if account.is_closed:  # a pipelined request of an evicted client; nothing would cancel its wait
             raise ConnectionError("the client is not reading")
         with await account.reserve(self._memory_for(read)):
@@ -152,7 +152,9 @@ class KeysHandler:
 
     def _memory_for(self, read: Read) -> int:
         """Estimate the bytes that a response takes until it is sent: its body, and the framed copy."""
-        return 2 * self._node.machine.v2.tree.listing_bytes(read.path, LONG_NODES, recursive=read.recursive)
+        return 2 * self._replica.machine.v2.tree.listing_bytes(
+            read.path, LONG_NODES, recursive=read.recursive
+        )
 
     def _response(self, result: _Result) -> Response:
         headers = self._headers(result.index, is_success=result.status < 300)
@@ -163,8 +165,11 @@ class KeysHandler:
     def _headers(self, index: int, *, is_success: bool) -> Headers:
         headers = [JSON, self._cluster, ("X-Etcd-Index", str(index))]
         if is_success:
-            node = self._node
-            headers += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.durable_term))]
+            replica = self._replica
+            headers += [
+                ("X-Raft-Index", str(replica.commit_index)),
+                ("X-Raft-Term", str(replica.durable_term)),
+            ]
         return headers
 
     async def _parse_form(self, request: Request) -> Form:
@@ -177,7 +182,7 @@ class KeysHandler:
 
     def _is_large(self, read: Read) -> bool:
         """Return whether the listing may be large enough to stall the event loop."""
-        tree = self._node.machine.v2.tree
+        tree = self._replica.machine.v2.tree
         return tree.has_more_than(read.path, LONG_NODES, recursive=read.recursive)
 
     async def _read_offloaded(self, read: Read, is_allowed: Callable[[], bool]) -> _Result:
@@ -185,7 +190,7 @@ class KeysHandler:
         async with self._compute_lock:
             if not is_allowed():
                 return _error_result(_NO_CREDENTIALS)
-            store = self._node.machine.v2
+            store = self._replica.machine.v2
             index = store.index
             try:
                 store.tree.find(read.path)
@@ -201,7 +206,7 @@ class KeysHandler:
         watcher = self.watchers.register(
             read.path, is_allowed, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
         )
-        headers = self._headers(self._node.machine.v2.index, is_success=True)
+        headers = self._headers(self._replica.machine.v2.index, is_success=True)
         produce = partial(_send_events, watcher, is_stream=read.stream)
         unregister = partial(self.watchers.unregister, watcher)
         return StreamedResponse(200, headers, produce, unregister)
@@ -231,7 +236,7 @@ class KeysHandler:
             elif self._memory_for(read) > SMALL_BYTES or self._is_large(read):
                 return False
             elif read.quorum:
-                self._node.requests.read_index(on_read_index)
+                self._replica.requests.read_index(on_read_index)
             else:
                 done(self._read_local(read))
             self.received["GET"] += 1
@@ -321,7 +326,7 @@ class KeysHandler:
             done(_error_result(error))
             return
         send = http.defer_body(
-            self._header_lines(self._node.machine.v2.index), partial(self.watchers.unregister, watcher)
+            self._header_lines(self._replica.machine.v2.index), partial(self.watchers.unregister, watcher)
         )
         # ``register`` may have found the event in the history already.
         if watcher.bodies:
@@ -338,8 +343,8 @@ class KeysHandler:
 
     def _header_lines(self, index: int) -> bytes:
         """Return the headers of a successful response, cached until an index or the term changes."""
-        node = self._node
-        position = (index, node.commit_index, node.durable_term)
+        replica = self._replica
+        position = (index, replica.commit_index, replica.durable_term)
         if position != self._last_position:
             self._last_position = position
             position_lines = b"X-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n" % position
@@ -365,7 +370,7 @@ class KeysHandler:
     def _write(
         self, write: Write, form: Form, is_allowed: Callable[[], bool], done: _Done, origin: object = None
     ) -> None:
-        """Propose a write and call ``done`` with the result, immediately or from the node's task."""
+        """Propose a write and call ``done`` with the result, immediately or from the Raft loop."""
         omits_value = form.get("noValueOnSuccess") in ("true", "1")
         on_applied = self._failing_on_exception(
             partial(self._on_applied, done, omits_value=omits_value), done
@@ -389,7 +394,7 @@ class KeysHandler:
             elif needs_space and not self._quota.admit_v2(len(payload)):
                 done(NO_SPACE)
             else:
-                self._node.requests.propose(_WRITE, payload, done, deadline, origin=origin)
+                self._replica.requests.propose(_WRITE, payload, done, deadline, origin=origin)
 
         def fail(call: CallbackCall) -> None:
             assert call.error is not None
@@ -412,7 +417,7 @@ class KeysHandler:
 
     def _read_local(self, read: Read) -> _Result:
         """Return the response to a read from this member's state. That of a file may come from a cache."""
-        store = self._node.machine.v2
+        store = self._replica.machine.v2
         node, body = self._files.get(read.path, _NO_FILE)  # the node for which the body was cached
         # A write replaces the node, which invalidates the cached body. While a large directory is being
         # removed, its files are still in ``nodes``, so the cache cannot be used.
@@ -439,7 +444,7 @@ class KeysHandler:
             self._files[node.key] = node, body
 
     def _read_failed(self, error: V2Error) -> _Result:
-        store = self._node.machine.v2
+        store = self._replica.machine.v2
         store.counters["getsFail"] += 1
         error.index = store.index
         return _error_result(error)
@@ -450,7 +455,7 @@ class KeysHandler:
         if error is not None:
             done(_error_result(error))
             return
-        store = self._node.machine.v2  # nothing was applied since, so the last event is this write's
+        store = self._replica.machine.v2  # nothing was applied since, so the last event is this write's
         event = store.last_event
         body = b'{"action":"%b"}\n' % event.action.encode() if omits_value else event_json(event)
         done(_Result(201 if event.created_node else 200, store.index, body))

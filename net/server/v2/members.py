@@ -16,7 +16,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.v2.responses import go_json
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.config.flag_values import check_url
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from ...common.call import Methods
 from ..gateway.json_errors import json_syntax_error
@@ -45,8 +45,8 @@ class _HttpError(Exception):
 class MembersHandler:
     """Handles member requests. ``methods`` holds the gRPC services; ``cluster`` is the cluster ID header."""
 
-    def __init__(self, node: Node, methods: Methods, access: Access, cluster: tuple[str, str]) -> None:
-        self._node = node
+    def __init__(self, replica: Replica, methods: Methods, access: Access, cluster: tuple[str, str]) -> None:
+        self._replica = replica
         self._methods = methods
         self._access = access
         self._cluster = cluster
@@ -56,7 +56,7 @@ class MembersHandler:
         """Return all client URLs as one line of text."""
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET,HEAD")])
-        urls = sorted(url for member in self._node.members() for url in member.endpoints)
+        urls = sorted(url for member in self._replica.members() for url in member.endpoints)
         return Response(200, [TEXT], ", ".join(urls).encode())
 
     async def handle(self, request: Request) -> Response:
@@ -79,12 +79,12 @@ class MembersHandler:
 
     def _show(self, name: str) -> Response:
         """List the members if ``name`` is "", or return the leader if it is "leader"."""
-        node = self._node
+        replica = self._replica
         if not name:
-            return self._json_response({"members": [_member_json(member) for member in node.members()]})
+            return self._json_response({"members": [_member_json(member) for member in replica.members()]})
         if name != "leader":
             raise _HttpError(404, "Not found")
-        leader = node.machine.members.get(node.leader_id)
+        leader = replica.machine.members.get(replica.leader_id)
         if leader is None:
             raise _HttpError(503, "During election")
         return self._json_response(_member_json(leader))
@@ -105,7 +105,7 @@ class MembersHandler:
             update = rpc.MemberUpdateRequest(ID=member_id, peerURLs=_read_urls(request))
             await self._call(request, "MemberUpdate", update, name)
         else:
-            if member_id in self._node.machine.members.removed:
+            if member_id in self._replica.machine.members.removed:
                 raise _HttpError(410, f"Member permanently removed: {name}")
             await self._call(request, "MemberRemove", rpc.MemberRemoveRequest(ID=member_id), name)
         return Response(204, [self._cluster])

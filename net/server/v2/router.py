@@ -12,9 +12,9 @@ from tercet.core.rpc_errors import CANCELED, RpcError, Status
 from tercet.core.v2.store import V2Store
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.node import Node
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers
+from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.passwords import Passwords
 from tercet.net.storage.quota import Quota
 from tercet.net.telemetry.metrics import Sample
@@ -42,7 +42,7 @@ class V2Router:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         config: MemberConfig,
         methods: Methods,
         quota: Quota,
@@ -51,20 +51,22 @@ class V2Router:
         peers: Peers,
         server: PeerServer,
     ) -> None:
-        """Create the handlers. The watchers follow the node only if the v2 API is enabled."""
-        self._expiry = V2Expiry(world, node)
+        """Create the handlers. The watchers follow the replica only if the v2 API is enabled."""
+        self._expiry = V2Expiry(world, replica)
         self._recorder = recorder
-        access = Access(node, Passwords(world, config.bcrypt_cost), recorder)
-        cluster = ("X-Etcd-Cluster-Id", f"{node.cluster_id:x}")
-        self._keys = KeysHandler(world, node, access, quota, write_queue, cluster)
+        access = Access(replica, Passwords(world, config.bcrypt_cost), recorder)
+        cluster = ("X-Etcd-Cluster-Id", f"{replica.cluster_id:x}")
+        self._keys = KeysHandler(world, replica, access, quota, write_queue, cluster)
         self._users = AuthHandler(access, cluster, world.probe)
-        self._members = MembersHandler(node, methods, access, cluster)
-        self._stats = StatsHandler(world, node, config.name, self._keys.watchers, peers, server)
-        world.probe.add_source(lambda: v2_samples(node.machine.v2, self._keys.watchers, self._keys.received))
+        self._members = MembersHandler(replica, methods, access, cluster)
+        self._stats = StatsHandler(world, replica, config.name, self._keys.watchers, peers, server)
+        world.probe.add_source(
+            lambda: v2_samples(replica.machine.v2, self._keys.watchers, self._keys.received)
+        )
         if config.enable_v2:
-            node.subscribe_v2(lambda events, _: self._keys.watchers.dispatch(events))
-            node.on_applied.append(self._keys.watchers.on_applied)
-            node.on_installed.append(lambda _: self._keys.watchers.catch_up())
+            replica.subscribe_v2(lambda events, _: self._keys.watchers.dispatch(events))
+            replica.on_applied.append(self._keys.watchers.on_applied)
+            replica.on_installed.append(lambda _: self._keys.watchers.catch_up())
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
         """Return the inline handler for a request under ``/v2/keys/``, or None if it needs the task."""

@@ -8,8 +8,8 @@ from tercet.core.raft.types import SoftState
 from tercet.core.v2.responses import go_json
 from tercet.core.v2.timestamps import SECOND, format_timestamp
 from tercet.net.config.goflags.go_format import duration_text
-from tercet.net.node.node import Node
 from tercet.net.peers.v2_stats import Traffic
+from tercet.net.replica.replica import Replica
 
 from ...peers.server import PeerServer
 from ...peers.transport import Peer, Peers
@@ -30,11 +30,11 @@ class StatsHandler:
     """Serves the statistics of the member ``name``."""
 
     def __init__(
-        self, world: World, node: Node, name: str, watchers: Watchers, peers: Peers, server: PeerServer
+        self, world: World, replica: Replica, name: str, watchers: Watchers, peers: Peers, server: PeerServer
     ) -> None:
-        """Record the start time, and follow the node's changes of leader."""
+        """Record the start time, and follow the replica's changes of leader."""
         self._clock = world.clock
-        self._node = node
+        self._replica = replica
         self._name = name
         self._watchers = watchers
         self._peers = peers
@@ -42,7 +42,7 @@ class StatsHandler:
         self._started = world.clock.wall()
         self._led_since = self._started  # the last change of the leader
         self._leader = 0
-        node.on_soft_state.append(self._on_soft_state)
+        replica.on_soft_state.append(self._on_soft_state)
 
     def _on_soft_state(self, soft_state: SoftState) -> None:
         if soft_state.leader_id != self._leader:
@@ -57,18 +57,18 @@ class StatsHandler:
             return plain_error(404, "404 page not found")
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-        if handler == self._leader_stats and not self._node.is_leader:
+        if handler == self._leader_stats and not self._replica.is_leader:
             return error_response(403, "not current leader")
         return Response(200, [JSON], go_json(handler()))
 
     def _member_stats(self) -> dict[str, Any]:
         """Return the body of ``/v2/stats/self``: this member's role, its leader and its peer traffic."""
-        node = self._node
+        replica = self._replica
         now = self._clock.wall()
         return {
             "name": self._name,
-            "id": f"{node.member_id:x}",
-            "state": "StateLeader" if node.is_leader else "StateFollower",
+            "id": f"{replica.member_id:x}",
+            "state": "StateLeader" if replica.is_leader else "StateFollower",
             "startTime": _timestamp(self._started),
             "leaderInfo": {
                 "leader": f"{self._leader:x}",
@@ -90,10 +90,10 @@ class StatsHandler:
         followers = {
             f"{member:x}": _follower_stats(peer) for member, peer in sorted(self._peers.peers.items())
         }
-        return {"leader": f"{self._node.member_id:x}", "followers": followers}
+        return {"leader": f"{self._replica.member_id:x}", "followers": followers}
 
     def _store_stats(self) -> dict[str, int]:
-        counters = self._node.machine.v2.counters
+        counters = self._replica.machine.v2.counters
         return {name: counters[name] for name in _STORE} | {"watchers": self._watchers.count}
 
 

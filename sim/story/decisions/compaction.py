@@ -40,7 +40,7 @@ def _auto_compaction(log: DecisionLog, compactor: Compactor, revision: int) -> N
         compactor._mode,
         f"{compactor._retention:g}",
         revision,
-        compactor._node.machine.revision,
+        compactor._replica.machine.revision,
         log.memory.get(("samples",), "none"),
         about=[ObjectId.revision(revision)],
     )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from ...cluster import Cluster
 from ...common.objects import Component, ObjectId
@@ -93,9 +93,9 @@ class DecisionLog:
         self._component = component
 
     @property
-    def node(self) -> Node | None:
+    def replica(self) -> Replica | None:
         """The member on this host, or None. While a member starts, that can be its previous process."""
-        return self.run.cluster.nodes.get(self.host)
+        return self.run.cluster.replicas.get(self.host)
 
     @property
     def memory(self) -> dict[Hashable, Any]:
@@ -105,13 +105,15 @@ class DecisionLog:
 
     def is_live(self, part: str, candidate: object) -> bool:
         """Return whether ``candidate`` is this attribute of the member's state, and not a checker's copy."""
-        node = self.node
-        return node is not None and getattr(node.machine, part, None) is candidate
+        replica = self.replica
+        return replica is not None and getattr(replica.machine, part, None) is candidate
 
     def role(self) -> str:
         """Return text such as "leader of term 3"."""
-        node = self.node
-        return "a starting member" if node is None else f"{node.role.name.lower()} of term {node.term}"
+        replica = self.replica
+        return (
+            "a starting member" if replica is None else f"{replica.role.name.lower()} of term {replica.term}"
+        )
 
     def member(self, member_id: int) -> str:
         """Return a member's name."""

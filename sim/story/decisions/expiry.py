@@ -37,7 +37,7 @@ def _describe_deadline(log: DecisionLog, end: float | None) -> str:
 
 
 def _lease_terms(log: DecisionLog, lease_id: int) -> str:
-    lease = None if log.node is None else log.node.machine.lessor.get(lease_id)
+    lease = None if log.replica is None else log.replica.machine.lessor.get(lease_id)
     if lease is None:
         return "no longer exists"
     return f"TTL {lease.ttl}, checkpoint {lease.remaining}" if lease.remaining else f"TTL {lease.ttl}"
@@ -72,9 +72,9 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
 def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
     """Describe when the expirer starts or stops tracking, and when it continues for a past leadership."""
     earlier_term = expirer._tracked_term
-    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._node.term else {}
+    earlier_deadlines = dict(expirer._deadlines._ends) if earlier_term != expirer._replica.term else {}
     yield
-    node = expirer._node
+    replica = expirer._replica
     if expirer._tracked_term != earlier_term:
         kept = [name for name, end in expirer._deadlines._ends.items() if earlier_deadlines.get(name) == end]
         verb = "starts" if expirer._tracked_term else "stops"
@@ -82,13 +82,15 @@ def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
             f"{verb} as {{}}, at applied index {{}} of commit index {{}}, "
             "with {} leases; keeps {} earlier deadlines",
             log.role(),
-            node.applied_index,
-            node.commit_index,
-            len(node.machine.lessor),
+            replica.applied_index,
+            replica.commit_index,
+            len(replica.machine.lessor),
             len(kept),
             about=map(ObjectId.lease, kept),
         )
-    is_stale = bool(expirer._tracked_term) and (not node.is_leader or expirer._tracked_term != node.term)
+    is_stale = bool(expirer._tracked_term) and (
+        not replica.is_leader or expirer._tracked_term != replica.term
+    )
     if log.has_become_true(("stale expirer",), is_stale):
         pattern = "continues for term {} as {}"
         log.add(pattern, expirer._tracked_term, log.role(), importance=Importance.NOTABLE)
@@ -130,7 +132,7 @@ def _add_untracked_leases(log: DecisionLog, expirer: LeaseExpirer) -> None:
     # finished.
     if expirer._untracked:
         return
-    lessor = expirer._node.machine.lessor
+    lessor = expirer._replica.machine.lessor
     untracked = [ObjectId.lease(lease.id) for lease in lessor if lease.id not in expirer._deadlines._ends]
     if log.has_changed(("untracked leases",), untracked, initial=[]) and untracked:
         pattern = "the sweep has no deadline for {}"
@@ -152,7 +154,7 @@ def _expiry(log: DecisionLog, expirer: LeaseExpirer, lease_id: int) -> None:
         _lease_terms(log, lease_id),
         _describe_deadline(log, end),
         about=[ObjectId.lease(lease_id)],
-        importance=notable_if(not is_due or not expirer._node.is_leader),
+        importance=notable_if(not is_due or not expirer._replica.is_leader),
     )
 
 
@@ -188,7 +190,7 @@ def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: b
 
     ``old`` means that the events are replayed. Those move no deadline, and get no line.
     """
-    expirations = expiry._node.machine.v2.tree.expirations
+    expirations = expiry._replica.machine.v2.tree.expirations
     ttls = {event.node.key: event.node.ttl for event in events if event.node.key in expirations}
     before = {path: expiry._deadlines.get(path) for path in ttls}
     yield
@@ -218,7 +220,7 @@ def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
                 _describe_deadline(log, ends.get(path)),
                 about=[key],
             )
-    paths = expiry._node.machine.v2.tree.expirations
+    paths = expiry._replica.machine.v2.tree.expirations
     left_overdue = [
         ObjectId.key(path) for path in paths if ends.get(path, now) <= now and path not in expiry._expiring
     ]

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from tercet.core.machine import Machine
 from tercet.core.raft.types import HardState
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.storage.committer import Committer
 
 from ...common.objects import Component, ObjectId
@@ -68,7 +68,7 @@ def _state_of(machine: Machine) -> _State | None:
         state["lease", lease.id] = (lease.ttl, lease.remaining, frozenset(lease.keys))
     state |= {("user", name): user for name, user in machine.auth.users.items()}
     state |= {("role", name): role for name, role in machine.auth.roles.items()}
-    state |= {("v2 key", path): node for path, node in machine.v2.tree.nodes.items()}
+    state |= {("v2 key", path): replica for path, replica in machine.v2.tree.nodes.items()}
     state |= {("row", (name, key)): row for name, group in groups.items() for key, row in group.items()}
     return state | _summary_values(machine)
 
@@ -177,12 +177,12 @@ def _describe_load(log: DecisionLog, source: str, machine: Machine) -> None:
 
 
 @_STORAGE.describes(Committer, "_commit")
-def _saving(log: DecisionLog, committer: Committer, node: Node) -> None:
+def _saving(log: DecisionLog, committer: Committer, replica: Replica) -> None:
     """Compare the state that a commit saves with an earlier one at its index, or keep it as the first."""
-    state = None if node.applies_in_steps else _state_of(node.machine)
+    state = None if replica.applies_in_steps else _state_of(replica.machine)
     if state is None:
         return
-    index = node.machine.applied_index
+    index = replica.machine.applied_index
     _add_differences(log, "saves", index, state)
     states: dict[int, _Saved] = log.run.memory.setdefault(("states",), {})
     states.setdefault(index, _Saved(log.host, state))
@@ -196,7 +196,7 @@ def _start(log: DecisionLog, committer: Committer, *_: object, **options: object
     outcome = yield
     if outcome.error:
         log.add("cannot load the backend: {}", outcome.error, importance=Importance.MILESTONE)
-    elif committer.machine.applied_index or log.node is not None:
+    elif committer.machine.applied_index or log.replica is not None:
         _describe_load(log, "the backend", committer.machine)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.replica.peer_calls import PeerCalls
 from tercet.net.server.machines.router import decode_outcomes, decode_requests
 from tercet.net.statemachine.requests import Calls
 

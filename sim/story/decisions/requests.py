@@ -8,11 +8,11 @@ from typing import Any, Final
 from tercet.core.command import HEADER
 from tercet.core.raft.types import Entry, EntryKind, ReadState
 from tercet.core.rpc_errors import STOPPED, RpcError
-from tercet.net.node.backlog import Backlog
-from tercet.net.node.pending import PendingProposals
-from tercet.net.node.proposal_queue import ProposalQueue
-from tercet.net.node.read_index import ReadIndexQueue
-from tercet.net.node.requests import Requests
+from tercet.net.replica.backlog import Backlog
+from tercet.net.replica.pending import PendingProposals
+from tercet.net.replica.proposal_queue import ProposalQueue
+from tercet.net.replica.read_index import ReadIndexQueue
+from tercet.net.replica.requests import Requests
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions
@@ -89,9 +89,9 @@ def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence
 def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -> Description:
     """Describe the reads that a member releases. It is notable if their read index is not applied yet."""
     before = _read_indexes(reads)
-    if not before or log.node is None:
+    if not before or log.replica is None:
         return
-    applied = log.node.machine.applied_index
+    applied = log.replica.machine.applied_index
     earlier_event_count = len(log.run.events)
     yield
     # The method has also run the reads. Their events belong after the release, so take them out for now.
@@ -155,10 +155,10 @@ def _proposal(
     log: DecisionLog, requests: Requests, kind: int, payload: bytes, *_: object, **options: object
 ) -> Description:
     """Remember the data of an accepted proposal for later lines, or describe its rejection."""
-    node = requests._node
+    replica = requests._replica
     sequence = requests.pending._last_sequence + 1
     yield
-    data = HEADER.pack(kind, node.member_id, sequence) + payload
+    data = HEADER.pack(kind, replica.member_id, sequence) + payload
     # Only an accepted proposal takes a sequence number.
     if requests.pending._last_sequence >= sequence:
         log.memory["proposal", sequence] = data
@@ -168,8 +168,8 @@ def _proposal(
         "rejects {} ({} bytes) at applied index {} of commit index {}; in flight: {}",
         text,
         len(payload),
-        node.applier.applied_index,
-        node.state.commit_index,
+        replica.applier.applied_index,
+        replica.state.commit_index,
         _in_flight(requests.pending),
         about=objects,
     )
@@ -228,10 +228,10 @@ def _backlog(log: DecisionLog, backlog: Backlog, *_: object, **options: object) 
 def _lock_turn(log: DecisionLog, queue: LockQueue, waiter: Waiter) -> Description:
     """Describe whether the key of a waiter is first in its queue, or for which key it waits."""
     outcome = yield
-    if outcome.error or log.node is None:
+    if outcome.error or log.replica is None:
         return
     key = ObjectId.key(waiter.key)
-    revision = log.node.machine.revision
+    revision = log.replica.machine.revision
     if outcome.value is None:
         log.add("{} is first in its queue, at revision {}", key, revision, about=[key])
     else:

@@ -63,8 +63,8 @@ def _wal_release(log: DecisionLog, storage: Storage, index: int) -> None:
 @_STORAGE.describes(Committer, "_write")
 def _commit(log: DecisionLog, committer: Committer, records: Any, changes: object, meta: Meta) -> Description:
     """Describe a commit of the backend. It is notable if it fails, or is ahead of the durable WAL."""
-    node = committer._node
-    durable_index = meta.index if node is None else node.state.persisted_index
+    replica = committer._replica
+    durable_index = meta.index if replica is None else replica.state.persisted_index
     began = log.run.now()
     outcome = yield
     if outcome.error:

@@ -15,7 +15,7 @@ from tercet.core.command import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.node.proposal_queue import ProposalQueue
+from tercet.net.replica.proposal_queue import ProposalQueue
 from tercet.net.storage.quota import Quota
 from tercet.sim.faults.schedules import read_faults
 

@@ -25,7 +25,7 @@ from tercet.jepsen_like.history.format import History, Operation
 from tercet.jepsen_like.workloads.clients.faulty_proxy import _Link
 from tercet.jepsen_like.workloads.features.base import Anomaly
 from tercet.jepsen_like.workloads.recorder import Recorder
-from tercet.net.node import node
+from tercet.net.replica import loop
 from tercet.reports.run.report import render_report
 from tercet.reports.trace.view import view_of
 from tercet.sim.faults.catalog import Fault
@@ -192,7 +192,7 @@ def test_check_that_names_no_call_marks_none() -> None:
 
 
 def test_message_whose_step_raises_is_shown_as_received(monkeypatch: pytest.MonkeyPatch) -> None:
-    step = node.raft.step  # type: ignore[attr-defined]
+    step = loop.raft.step  # type: ignore[attr-defined]
 
     def raise_at_a_message(state: Any, event: Any) -> Any:
         if isinstance(event, Receive):

@@ -5,13 +5,13 @@ import gc
 import pytest
 
 from tercet.jepsen_like.campaign.worker import Job, run_job
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from tests.support.plans import seeded_plan
 
 
 def count_members() -> int:
-    return sum(type(instance) is Node for instance in gc.get_objects())
+    return sum(type(instance) is Replica for instance in gc.get_objects())
 
 
 @pytest.mark.costly

@@ -11,12 +11,12 @@ from tercet.core import rpc_errors
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.compactor import Compactor
-from tercet.net.node.pending import Done
+from tercet.net.replica.pending import Done
 from tercet.net.world import World
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
     set_leading,
 )
 from tests.support.simulated_host import run_in_world
@@ -29,15 +29,15 @@ class Member:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.node = idle_node(world, is_leader=True)
-        Responder(self.node, self.on_proposal)
+        self.replica = idle_replica(world, is_leader=True)
+        Responder(self.replica, self.on_proposal)
         self.fails = False
         self.compacted: list[tuple[float, int]] = []
 
     async def grow(self) -> None:
         while True:
             await self.world.clock.sleep(1.0)
-            self.node.machine.store.revision += 1
+            self.replica.machine.store.revision += 1
 
     def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
         assert kind == Command.COMPACTION
@@ -56,15 +56,15 @@ def run(
 
     async def body(world: World) -> Member:
         member = Member(world)
-        set_leading(member.node, leads_from == 0.0)
+        set_leading(member.replica, leads_from == 0.0)
         member.fails = fails
         began = world.clock.monotonic()
         world.disk.make_dirs("/data/member")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(member.grow)
-            nursery.start_soon(Compactor(world, member.node, "/data", mode, retention).run)
+            nursery.start_soon(Compactor(world, member.replica, "/data", mode, retention).run)
             await world.clock.sleep(leads_from)
-            set_leading(member.node, True)
+            set_leading(member.replica, True)
             member.fails = False
             await world.clock.sleep(seconds - leads_from)
             nursery.cancel_scope.cancel()
@@ -117,7 +117,7 @@ def run_with_restarts(
             nursery.start_soon(member.grow)
             for _ in range(starts):
                 with world.clock.timeout(uptime):
-                    await Compactor(world, member.node, "/data", mode, retention).run()
+                    await Compactor(world, member.replica, "/data", mode, retention).run()
                 between(world)
             nursery.cancel_scope.cancel()
         return [(at - began, revision) for at, revision in member.compacted]

@@ -18,12 +18,12 @@ from tercet.net.background.corruption_check import CorruptionCheck
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.channel import Identity
 from tercet.net.member import run_member
-from tercet.net.node.pending import Done
+from tercet.net.replica.pending import Done
 from tercet.net.world import World
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
 )
 from tests.support.simulated_host import run_in_world
 
@@ -33,22 +33,22 @@ class Member:
 
     def __init__(self, member_id: int, all_members: dict[int, Member]) -> None:
         self.member_id = member_id
-        self.node = idle_node(identity=Identity(1, member_id), is_leader=member_id == 1)
-        self.apply = Responder(self.node, self.on_proposal).apply
-        self.machine = self.node.machine
+        self.replica = idle_replica(identity=Identity(1, member_id), is_leader=member_id == 1)
+        self.apply = Responder(self.replica, self.on_proposal).apply
+        self.machine = self.replica.machine
         self.machine.members.load([MemberView(i, "", ()) for i in (1, 2, 3)], [])
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self._all = all_members
         for other in all_members.values():
-            other.node.links.connected_at[member_id] = 0.0
-            self.node.links.connected_at[other.member_id] = 0.0
+            other.replica.links.connected_at[member_id] = 0.0
+            self.replica.links.connected_at[other.member_id] = 0.0
         all_members[member_id] = self
 
     def put(self, value: bytes) -> None:
         self.apply(Command.PUT, rpc.PutRequest(key=b"k", value=value).SerializeToString())
 
     def new_check(self, world: World, *intervals: float) -> CorruptionCheck:
-        return CorruptionCheck(world, self.node, self, *intervals, peer_timeout=1.0)
+        return CorruptionCheck(world, self.replica, self, *intervals, peer_timeout=1.0)
 
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         self.calls[method] = handler
@@ -83,7 +83,7 @@ def run_check(
                 member.put(b"%d" % number)
         change(members)
         members.pop(absent, None)
-        members[1].node.links.connected_at.pop(absent, None)
+        members[1].replica.links.connected_at.pop(absent, None)
         first = found[0]
         check = first.check_compaction if compaction else first.check_at_start if at_start else first.check
         await check()

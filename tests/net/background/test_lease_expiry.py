@@ -23,13 +23,13 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.common.work import DEADLINE_SECONDS
-from tercet.net.node.node import Node
-from tercet.net.node.pending import PendingProposals
+from tercet.net.replica.pending import PendingProposals
+from tercet.net.replica.replica import Replica
 from tercet.sim.simulation import Simulation
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
     set_leading,
     set_state,
 )
@@ -38,24 +38,24 @@ from tests.support.net.work_report import RecordedWork
 from tests.support.simulated_cluster import run_checked
 
 
-def first_leader() -> Node:
+def first_leader() -> Replica:
     """Return the leader of term 1, which has applied an entry of that term."""
-    node = idle_node(is_leader=True)
-    node.term = node.machine.applied_term = 1
-    return node
+    replica = idle_replica(is_leader=True)
+    replica.term = replica.machine.applied_term = 1
+    return replica
 
 
 @pytest.mark.parametrize("ends", [True, False])
 @pytest.mark.parametrize("is_known", [True, False])
 def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is_known: bool) -> None:
     """While the expiry is in flight, a new leader may take over and restart the lease."""
-    node = first_leader()
-    lessor, now, proposed = node.machine.lessor, [0.0], []
+    replica = first_leader()
+    lessor, now, proposed = replica.machine.lessor, [0.0], []
     lessor.grant(7, 2, term=1)
-    Responder(node, lambda *proposal: proposed.append(proposal))
+    Responder(replica, lambda *proposal: proposed.append(proposal))
     calls: Any = SimpleNamespace(register=lambda *_: None)
     world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))
-    expirer = LeaseExpirer(world, node, calls, election_timeout=1.0)
+    expirer = LeaseExpirer(world, replica, calls, election_timeout=1.0)
     now[0] = 2.5
     if is_known:
         expirer._expire_overdue()
@@ -75,8 +75,8 @@ def test_renewal_reports_a_lease_as_gone_only_after_it_is_deleted(ends: bool, is
             assert len(proposed) == 1
             if ends:
                 lessor.remove(7)
-            set_leading(node, False)
-            node.on_soft_state[0](None)
+            set_leading(replica, False)
+            replica.on_soft_state[0](None)
 
     trio.run(step_down)
     assert results == [0 if ends else rpc_errors.NOT_LEADER]
@@ -87,9 +87,9 @@ class Leader:
 
     def __init__(self, clock: MockClock, checkpoint_interval: float | None) -> None:
         self.clock = clock
-        self.node = first_leader()
-        self.responder = Responder(self.node, lambda *proposal: self.on_proposal(*proposal))
-        self.lessor = self.node.machine.lessor
+        self.replica = first_leader()
+        self.responder = Responder(self.replica, lambda *proposal: self.on_proposal(*proposal))
+        self.lessor = self.replica.machine.lessor
         self.lessor.grant(7, 3, term=1)
         self.calls: dict[str, Any] = {}
         self.register = self.calls.__setitem__
@@ -101,7 +101,7 @@ class Leader:
         world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=trio.current_time, sleep=trio.sleep))
         calls: Any = self
         self.expirer = LeaseExpirer(
-            world, self.node, calls, election_timeout=1.0, checkpoint_interval=checkpoint_interval
+            world, self.replica, calls, election_timeout=1.0, checkpoint_interval=checkpoint_interval
         )
 
     @property
@@ -110,18 +110,18 @@ class Leader:
 
     def pause(self, seconds: float) -> None:
         self.clock.jump(seconds)
-        self.node.requests.now = self.now
+        self.replica.requests.now = self.now
 
     def grant(self, lease_id: int, ttl: int) -> None:
-        self.lessor.grant(lease_id, ttl, self.node.term)
+        self.lessor.grant(lease_id, ttl, self.replica.term)
         self.expirer.on_grant()
 
     def enter_next_term(self, *, is_leader: bool = True, has_caught_up: bool = True) -> None:
-        self.node.term += 1
-        set_leading(self.node, is_leader)
+        self.replica.term += 1
+        set_leading(self.replica, is_leader)
         if has_caught_up:
-            self.node.machine.applied_term = self.node.term
-        for listener in self.node.on_soft_state:
+            self.replica.machine.applied_term = self.replica.term
+        for listener in self.replica.on_soft_state:
             listener(None)
 
     async def start_renewal(self, nursery: trio.Nursery, lease_id: int = 7) -> list[object]:
@@ -156,8 +156,8 @@ class Leader:
         self.commit_data(encode_command(kind, 1, 1, payload))
 
     def commit_data(self, data: bytes, kind: EntryKind = EntryKind.NORMAL) -> None:
-        entry = Entry(term=1, index=self.node.commit_index + 1, kind=kind, data=data)
-        set_state(self.node, log=self.node.state.log.append((entry,)), commit_index=entry.index)
+        entry = Entry(term=1, index=self.replica.commit_index + 1, kind=kind, data=data)
+        set_state(self.replica, log=self.replica.state.log.append((entry,)), commit_index=entry.index)
 
     def on_proposal(self, kind: int, payload: bytes, done: Any) -> None:
         if kind == Command.LEASE_CHECKPOINT:
@@ -166,7 +166,7 @@ class Leader:
             self.checkpoint_log.append((self.now, {lease.ID: lease.remaining_TTL for lease in checkpoints}))
             return
         request = internal.LeaseExpire.FromString(payload)
-        assert self.node.is_leader and request.term == self.node.term
+        assert self.replica.is_leader and request.term == self.replica.term
         if self.holds_expiries:
             self.expiries.append(done)
             return
@@ -236,7 +236,7 @@ def test_renewal_that_waits_for_a_slow_entry_does_not_expire_the_other_leases_of
         await trio.sleep(1)
         nursery.start_soon(keep_alive, leader)
         await trio.sleep_until(7)
-        leader.node.applier.applied_index = leader.node.commit_index
+        leader.replica.applier.applied_index = leader.replica.commit_index
         leader.responder.complete_reads()
         await trio.sleep_until(7 + 3 + 1.1)
         assert leader.expired_at[7] == pytest.approx(10) and 8 in leader.expired_at
@@ -330,8 +330,8 @@ def test_former_leader_does_not_forward_its_checkpoint() -> None:
     async def test() -> None:
         async with cluster.client("c1") as client:
             await client.lease_grant(60, lease_id=7)
-        leader = cluster.nodes[await leader_of(sim, cluster)]
-        successor = next(node for node in cluster.nodes.values() if node is not leader)
+        leader = cluster.replicas[await leader_of(sim, cluster)]
+        successor = next(replica for replica in cluster.replicas.values() if replica is not leader)
         leader.transfer_leadership(successor.member_id)
         leader.requests.propose(Command.LEASE_CHECKPOINT, request.SerializeToString(), outcomes.append)
         await sim.sleep(0.5)
@@ -566,10 +566,10 @@ def test_only_an_unapplied_ending_of_its_own_lease_delays_a_renewal() -> None:
         for kind in set(EntryKind) - {EntryKind.NORMAL}:
             leader.commit_data(encode_command(Command.LEASE_REVOKE, 1, 1, revoke), kind)
         assert await leader.expirer.renew_batch([7, 1]) == [None, 5]
-        leader.node.applier.applied_index = 1  # without an effect, as for the expiry of a former leader
+        leader.replica.applier.applied_index = 1  # without an effect, as for the expiry of a former leader
         assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
         leader.commit(Command.LEASE_REVOKE, revoke)
-        leader.node.applier.applied_index = leader.node.commit_index
+        leader.replica.applier.applied_index = leader.replica.commit_index
         leader.commit(Command.TXN, b"")
         assert await leader.expirer.renew_batch([7, 1]) == [3, 5]
 
@@ -728,7 +728,7 @@ def test_waiting_renewal_and_late_sweep_are_reported_as_pending_work() -> None:
         await trio.sleep(0.25)
         leader.responder.holds_reads = True
         await leader.start_renewal(nursery)
-        seconds = 3 * leader.node.limits.request_timeout + DEADLINE_SECONDS
+        seconds = 3 * leader.replica.limits.request_timeout + DEADLINE_SECONDS
         assert [wait.seconds for wait in RecordedWork(report_work).waits] == [seconds, seconds]
         leader.responder.complete_reads()
         await wait_all_tasks_blocked()
@@ -746,15 +746,15 @@ def test_overdue_lease_and_lost_expiry_are_reported_as_pending_work() -> None:
         leader.grant(8, 20)
         await trio.sleep(3.25)
         leader.lessor.grant(9, 20, term=1)  # has no deadline yet
-        pending = leader.node.requests.pending
-        leader.node.requests.pending = PendingProposals()  # loses the expiry
+        pending = leader.replica.requests.pending
+        leader.replica.requests.pending = PendingProposals()  # loses the expiry
         work = RecordedWork(report_work, is_audit=True, expects_idle=True)
         assert work.leftovers == [([7, 9], leader.lessor.get(7))]
         assert work.counter_errors == [1]
         work = RecordedWork(report_work)
         assert not work.leftovers and not work.counter_errors
-        leader.node.requests.pending = pending
-        set_leading(leader.node, False)
+        leader.replica.requests.pending = pending
+        set_leading(leader.replica, False)
         work = RecordedWork(report_work, is_audit=True, expects_idle=True)
         assert not work.leftovers and not work.counter_errors
 
@@ -765,7 +765,7 @@ def test_new_leader_starts_the_ttls_once_it_has_applied_the_earlier_terms() -> N
     async def test(leader: Leader, _: trio.Nursery) -> None:
         leader.enter_next_term(has_caught_up=False)
         await trio.sleep(4.75)
-        leader.node.machine.applied_term = leader.node.term
+        leader.replica.machine.applied_term = leader.replica.term
         await trio.sleep(5)
         assert leader.expired_at == {7: 5 + 3 + 1}
 

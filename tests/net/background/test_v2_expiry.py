@@ -9,20 +9,20 @@ import msgspec
 from tercet.core.v2.values import Write
 from tercet.net.background.v2_expiry import V2Expiry
 
-from tests.support.net.idle_node import (
-    idle_node,
+from tests.support.net.idle_replica import (
+    idle_replica,
 )
 
 
 def test_follower_drops_deadlines_of_keys_deleted_with_their_directory() -> None:
-    node = idle_node()
-    store = node.machine.v2
+    replica = idle_replica()
+    store = replica.machine.v2
     clock = SimpleNamespace(monotonic=lambda: 5.0, wall=lambda: 5.0)
-    expiry = V2Expiry(SimpleNamespace(clock=clock), node)  # type: ignore[arg-type]
+    expiry = V2Expiry(SimpleNamespace(clock=clock), replica)  # type: ignore[arg-type]
 
     def write(request: Write) -> None:
         store.write(msgspec.msgpack.encode(request))
-        node.applier.v2_subscribers[0]((store.last_event,), False)
+        replica.applier.v2_subscribers[0]((store.last_event,), False)
 
     for number in range(3000):
         write(Write("PUT", f"/{number}/session", 0, ttl=3600))

@@ -10,12 +10,12 @@ from tercet.core.members import MemberView
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsResponse
 from tercet.net.background.version_monitor import VersionMonitor
-from tercet.net.node.pending import Done
+from tercet.net.replica.pending import Done
 from tercet.net.world import World
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
     set_leading,
 )
 from tests.support.simulated_host import run_in_world
@@ -25,9 +25,9 @@ class Member:
     """The leader of 3 members. The others report the given versions; None means no response."""
 
     def __init__(self, others: tuple[str | None, str | None]) -> None:
-        self.node = idle_node(is_leader=True)
-        self.responder = Responder(self.node, self.on_proposal)
-        self.machine = self.node.machine
+        self.replica = idle_replica(is_leader=True)
+        self.responder = Responder(self.replica, self.on_proposal)
+        self.machine = self.replica.machine
         self.machine.members.load([MemberView(i, "", (), (), i == 3) for i in (1, 2, 3)], [])
         self.others = dict(zip((2, 3), others, strict=True))
         self.call_count = 0
@@ -53,13 +53,13 @@ def run_monitor(
 
     async def body(world: World) -> tuple[str, str, int]:
         member = Member(others)
-        set_leading(member.node, leads)
-        monitor = VersionMonitor(world, member.node, member, ours, 5.0)
+        set_leading(member.replica, leads)
+        monitor = VersionMonitor(world, member.replica, member, ours, 5.0)
         now = internal.ClusterVersion(version="3.4.0").SerializeToString()
-        await member.node.requests.propose_and_wait(Command.CLUSTER_VERSION, now)
+        await member.replica.requests.propose_and_wait(Command.CLUSTER_VERSION, now)
         if target:
             wanted = internal.Downgrade(target=target).SerializeToString()
-            await member.node.requests.propose_and_wait(Command.DOWNGRADE, wanted)
+            await member.replica.requests.propose_and_wait(Command.DOWNGRADE, wanted)
         with world.clock.timeout(7.0):
             await monitor.run()
         return member.machine.cluster_version, member.machine.downgrade, member.call_count

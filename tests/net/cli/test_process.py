@@ -13,10 +13,10 @@ import os, signal, sys, trio
 from types import SimpleNamespace as Thing
 from tercet.net.cli import process
 
-async def run_member(world, config, *, task_status):
-    node = Thing(member_id=1, cluster_id=1)
+async def run_member(world, config, *, create_player, task_status):
+    replica = Thing(member_id=1, cluster_id=1)
     addresses = {"client_addresses": (), "peer_addresses": ()}
-    task_status.started(Thing(node=node, console=Thing(), ready=trio.Event(), **addresses))
+    task_status.started(Thing(replica=replica, ready=trio.Event(), **addresses))
     os.kill(os.getpid(), signal.SIGTERM)
     try:
         await trio.sleep_forever()

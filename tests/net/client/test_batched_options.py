@@ -15,7 +15,7 @@ from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL_MANY
-from tercet.net.node.requests import Requests
+from tercet.net.replica.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.evaluator import ENTRY_BYTES
@@ -136,13 +136,13 @@ def test_lock_lost_between_evaluation_and_apply_fails_no_other_call_of_its_batch
 ) -> None:
     propose = Requests.propose_internal
 
-    def delete_lock_first(node: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+    def delete_lock_first(requests: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
         fences = decode_writes(payload).fences if kind == Command.MACHINE_WRITES else []
         for fence in fences:
             if fence.key == b"lost":
                 delete = rpc_pb2.DeleteRangeRequest(key=fence.key).SerializeToString()
-                propose(node, Command.DELETE_RANGE, delete, lambda _: None)
-        propose(node, kind, payload, done)
+                propose(requests, Command.DELETE_RANGE, delete, lambda _: None)
+        propose(requests, kind, payload, done)
 
     async def test(setting: ClusterEnv) -> None:
         results = []

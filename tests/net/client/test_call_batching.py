@@ -64,12 +64,12 @@ def test_concurrent_calls_share_entries_and_keep_their_own_results() -> None:
 
         async with setting.connect() as db:
             await db.call(Ledger.note, "first")
-            before = setting.cluster.nodes["n1"].applied_index
+            before = setting.cluster.replicas["n1"].applied_index
             async with trio.open_nursery() as callers:
                 for number in range(20):
                     callers.start_soon(note, f"{number}", 10)
                     callers.start_soon(note, f"{number}?", 10)
-            entries = setting.cluster.nodes["n1"].applied_index - before
+            entries = setting.cluster.replicas["n1"].applied_index - before
         assert outcomes == {f"{number}": 10 for number in range(20)} | {
             f"{number}?": f"{number}? Be certain" for number in range(20)
         }
@@ -125,7 +125,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(reques
             for _ in range(20):
                 programs.start_soon(use_a_client)
         assert sorted(counts) == list(range(1, 301))
-        assert 0 < setting.cluster.nodes["n1"].applied_index < 0.7 * len(requests)
+        assert 0 < setting.cluster.replicas["n1"].applied_index < 0.7 * len(requests)
 
     with_cluster(test, options=OPTIONS)
 

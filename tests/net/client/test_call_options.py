@@ -16,8 +16,8 @@ from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import CallRequest
 from tercet.net.client.rpc.batcher import CALL, CALL_MANY
 from tercet.net.client.state_machines import SUBSCRIPTION
-from tercet.net.node.apply import Applier
-from tercet.net.node.requests import Requests
+from tercet.net.replica.apply import Applier
+from tercet.net.replica.requests import Requests
 from tercet.net.server.machines import leader, router
 from tercet.net.statemachine import transaction
 from tercet.net.statemachine.definition import definition_of
@@ -132,11 +132,11 @@ def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
 ) -> None:
     propose = Requests.propose_internal
 
-    def delete_lock_first(node: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
+    def delete_lock_first(requests: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
         for fence in decode_writes(payload).fences if kind == Command.MACHINE_WRITES else ():
             delete = rpc_pb2.DeleteRangeRequest(key=fence.key).SerializeToString()
-            propose(node, Command.DELETE_RANGE, delete, lambda _: None)
-        propose(node, kind, payload, done)
+            propose(requests, Command.DELETE_RANGE, delete, lambda _: None)
+        propose(requests, kind, payload, done)
 
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db, db.lease(60) as lease:
@@ -388,7 +388,7 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
 def test_new_lock_is_accepted_by_a_leader_that_applies_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         await trio.sleep(3)
-        nodes, has_work = world._cluster.nodes, Applier.has_work.fget
+        nodes, has_work = world._cluster.replicas, Applier.has_work.fget
         follower = next(name for name in nodes if name != world.leader)
         async with tercet.connect(f"http://{follower}:2379", timeout=20) as db:
             await db.call(Clicks.add)

@@ -282,7 +282,7 @@ def test_proxy_stays_with_its_cluster() -> None:
 
 def test_client_gives_up_a_request_for_the_incarnation_and_repeats_it(sent: list[str]) -> None:
     async def test(env: ClusterEnv) -> None:
-        guard = env.cluster.nodes["n1"].guard
+        guard = env.cluster.replicas["n1"].guard
         claim = guard.claim
         async with env.connect() as db:
             with pytest.MonkeyPatch.context() as patch:  # as before the first leader

@@ -137,7 +137,7 @@ def test_declared_error_keeps_its_class_and_a_bug_is_logged(monkeypatch: pytest.
                 with pytest.raises(TooLarge) as declared:
                     await db.call(method, 101)
                 assert declared.value.limits == (1, 100)
-                probe = type(setting.cluster.nodes["n1"]._probe)
+                probe = type(setting.cluster.replicas["n1"]._probe)
                 monkeypatch.setattr(probe, "log", lambda *_, error="", **__: logged.append(error))
                 with pytest.raises(tercet.StateMachineError, match="ZeroDivisionError"):
                     await db.call(method, 0)

@@ -66,7 +66,7 @@ def test_transfer_finds_the_leader_if_followers_do_not_forward(monkeypatch: pyte
     async def test(env: ClusterEnv) -> None:
         async with connect(env, "n1", "n2", "n3") as db:
             for name in ("n3", "n2", "n1"):
-                await db.transfer_leadership(env.cluster.nodes[name].member_id)
+                await db.transfer_leadership(env.cluster.replicas[name].member_id)
                 assert env.cluster.leader() == name
                 await env.sim.sleep(0.5)
 

@@ -263,7 +263,7 @@ def test_only_the_member_that_a_corrupt_alarm_names_is_rejected() -> None:
                 request = rpc.AlarmRequest(action=action, memberID=member_id, alarm=rpc.CORRUPT)  # type: ignore[arg-type]
                 await admin.call("/etcdserverpb.Maintenance/Alarm", request, bytes)
 
-        corrupt_id = env.cluster.nodes["n2"].member_id
+        corrupt_id = env.cluster.replicas["n2"].member_id
         await change_alarm("ACTIVATE", 0)
         await change_alarm("ACTIVATE", corrupt_id)
         with pytest.raises(SnapshotFailed, match="this member is corrupt"):

@@ -225,7 +225,7 @@ def test_watch_does_not_mistake_a_lagging_member_for_a_restore() -> None:
             assert (await anext(changes)).value == "1"
             disconnect(setting, leader)
             assert await next_within(setting, changes, 0.3) is None
-            assert cluster.nodes[lagging].machine.revision < revision
+            assert cluster.replicas[lagging].machine.revision < revision
             assert changes._watch._revision_call is not None
             link.extra_latency = 0
             await db.put("a", "2")

@@ -119,7 +119,7 @@ def test_unfit_member_fails_readiness_only_with_its_safeguard() -> None:
         async with cluster.client("c1") as client:
             await client.put(b"key", b"value")
         await sim.sleep(5)
-        checks = HealthChecks(cluster.nodes["n1"], None)
+        checks = HealthChecks(cluster.replicas["n1"], None)
         assert await checks.run(sim.world_for("n1"), "readyz", "fitness")
         sim.environment[VARIABLE] = "fitness-check"
         assert not await checks.run(sim.world_for("n1"), "readyz", "fitness")

@@ -46,7 +46,7 @@ async def join(cluster: Cluster, *names: str) -> None:
 
 
 async def learners(sim: SimWorld, cluster: Cluster) -> list[str]:
-    leader = cluster.nodes[await leader_of(sim, cluster)]
+    leader = cluster.replicas[await leader_of(sim, cluster)]
     return sorted(member.name for member in leader.members() if member.is_learner)
 
 

@@ -88,7 +88,7 @@ def test_record_of_missing_data_ends_when_the_member_is_added_again() -> None:
         await reboot(sim, victim)
         assert isinstance(take_failure(sim, victim), AlreadyStarted)
         async with cluster.client("client", (cluster.client_url(leader),)) as client:
-            await client.remove_member(cluster.nodes[victim].member_id)
+            await client.remove_member(cluster.replicas[victim].member_id)
             await client.add_member([cluster.peer_url(victim)])
         cluster.leave(victim)
         cluster.join(victim, (leader, other))
@@ -106,7 +106,7 @@ def test_members_that_a_recovery_has_removed_stop_without_an_election_until_that
         await reboot(sim, "n1")
         await reboot(sim, "n2", "n3")
         assert not sim.running("n2") and not sim.running("n3")
-        assert not cluster.nodes["n2"].leader_changes and not cluster.nodes["n3"].leader_changes
+        assert not cluster.replicas["n2"].leader_changes and not cluster.replicas["n3"].leader_changes
         sim.crash("n1")
         await reboot(sim, "n2", "n3")
         assert not sim.running("n2") and not sim.running("n3")

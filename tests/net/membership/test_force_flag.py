@@ -119,7 +119,7 @@ def test_ignored_flag_is_reported_only_while_the_member_has_no_quorum(
         await sim.sleep(SETTLE_SECONDS)
         assert error_count() >= 2
         world = sim.world_for("n1")
-        checks = HealthChecks(cluster.nodes["n1"], None, cluster.members["n1"].notices)
+        checks = HealthChecks(cluster.replicas["n1"], None, cluster.members["n1"].notices)
         health = partial(checks.health, world, serializable=False, exclude=())
         assert (await health()).startswith("RAFT NO LEADER; --force-new-cluster was ignored")
         assert "--force-new-cluster was ignored" in await checks.run(world, "readyz", "linearizable_read")

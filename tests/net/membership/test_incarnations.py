@@ -14,7 +14,7 @@ from tercet.net import member
 from tercet.net.common.cluster_health import State, assess
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.membership.publish import publish
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -74,24 +74,24 @@ def start_elsewhere(
 
 def test_incarnation_needs_no_entry_of_its_own_and_outlasts_restarts() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        first = cluster.nodes["n1"].incarnation
-        assert cluster.nodes["n1"].state.log.entry(first.index).data[0] == Command.MEMBER_ATTRIBUTES
+        first = cluster.replicas["n1"].incarnation
+        assert cluster.replicas["n1"].state.log.entry(first.index).data[0] == Command.MEMBER_ATTRIBUTES
         await reboot(sim, *cluster.names)
-        assert {node.incarnation for node in cluster.nodes.values()} == {first}
+        assert {replica.incarnation for replica in cluster.replicas.values()} == {first}
         assert not warnings_of(sim, "n1", "incarnation") and not warnings_of(sim, "n1", "contradict")
 
     in_unchecked_cluster(test)
 
 
 def test_no_write_precedes_the_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def write_first(world: World, config: MemberConfig, node: Node, receiver: object) -> None:
-        await node.requests.propose_and_wait(Command.ALARM, b"")
-        assert node.machine.incarnation.id
-        await publish(world, config, node, receiver)
+    async def write_first(world: World, config: MemberConfig, replica: Replica, receiver: object) -> None:
+        await replica.requests.propose_and_wait(Command.ALARM, b"")
+        assert replica.machine.incarnation.id
+        await publish(world, config, replica, receiver)
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        node = cluster.nodes["n1"]
-        assert node.state.log.entry(node.incarnation.index).data[0] == Command.INCARNATION
+        replica = cluster.replicas["n1"]
+        assert replica.state.log.entry(replica.incarnation.index).data[0] == Command.INCARNATION
 
     monkeypatch.setattr(member, "publish", write_first)
     in_unchecked_cluster(test)
@@ -104,7 +104,7 @@ def test_working_cluster_survives_a_recovery_at_a_stored_address() -> None:
         await force(sim, cluster, "n1")
         heal()
         await sim.sleep(SETTLE_SECONDS)
-        await reboot(sim, next(name for name in others if cluster.nodes[name].is_leader))
+        await reboot(sim, next(name for name in others if cluster.replicas[name].is_leader))
         assert all(map(sim.running, cluster.names))
         await put(cluster, "n2", b"original")
         assert all(warnings_of(sim, name, "another incarnation") for name in cluster.names)
@@ -131,10 +131,10 @@ def test_member_joins_a_recovered_cluster_through_its_earlier_log_and_is_recover
         await sim.sleep(5)
         assert await get(cluster, "n2") == b"value"
         assert "could bootstrap a second cluster" in warnings_of(sim, "n1", "contradict")[0]
-        joined = cluster.nodes["n2"].incarnation
+        joined = cluster.replicas["n2"].incarnation
         sim.crash("n1")
         await force(sim, cluster, "n2")
-        assert cluster.nodes["n2"].incarnation.ancestors == (*joined.ancestors, joined.id)
+        assert cluster.replicas["n2"].incarnation.ancestors == (*joined.ancestors, joined.id)
 
     in_unchecked_cluster(test, members=1)
 

@@ -18,7 +18,7 @@ from tercet.net.cli.ctl.raw_watch import RawWatch
 from tercet.net.client.rpc import RpcClient
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.membership.bootstrap import plan_start
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.startup.recovery import BootstrapResult
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -149,7 +149,7 @@ def test_leader_removed_without_transfer_stays_two_election_timeouts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Candidates may need to learn from it that its removal is committed."""
-    monkeypatch.setattr(Node, "transfer_leadership", lambda *_: None)
+    monkeypatch.setattr(Replica, "transfer_leadership", lambda *_: None)
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -171,7 +171,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
     removed_role: str, delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The remaining voter loses power as the other applies the removal, and stays down for long."""
-    monkeypatch.setattr(Node, "transfer_leadership", lambda *_: None)
+    monkeypatch.setattr(Replica, "transfer_leadership", lambda *_: None)
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -179,7 +179,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
         victim, last = (leader, follower) if removed_role == "leader" else (follower, leader)
 
         async def cut_power() -> None:
-            await cluster.nodes[victim].removal.noticed.wait()
+            await cluster.replicas[victim].removal.noticed.wait()
             await sim.sleep(delay)
             sim.crash(last)
 
@@ -221,7 +221,7 @@ def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
         victim = next(name for name in cluster.names if name != last)
 
         async def cut_power() -> None:
-            await cluster.nodes[victim].removal.noticed.wait()
+            await cluster.replicas[victim].removal.noticed.wait()
             await sim.sleep(0.02)  # the learner applies the removal too
             sim.crash(last)
 
@@ -233,7 +233,7 @@ def test_removal_stays_unconfirmed_while_only_a_learner_has_saved_it() -> None:
             with pytest.raises(OutcomeUnknown):
                 await remove(client, victim)
         await sim.sleep(5)
-        assert cluster.nodes["n3"].machine.members.removed
+        assert cluster.replicas["n3"].machine.members.removed
         assert sim.running(victim)
 
     in_cluster(test, members=2, limits={"request_timeout": 1}, **LOOSE)
@@ -745,7 +745,7 @@ def test_member_that_never_learns_of_the_commit_still_confirms_its_own_removal()
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         removed = next(name for name in cluster.names if name != leader)
-        removed_id = cluster.nodes[removed].member_id
+        removed_id = cluster.replicas[removed].member_id
         await sim.sleep(2)  # until all members are connected
         # The other two commit the removal and disconnect before this member has acknowledged the entry.
         sim.host(removed).disk.slow_factor = 200
@@ -753,6 +753,8 @@ def test_member_that_never_learns_of_the_commit_still_confirms_its_own_removal()
             remaining = await client.remove_member(removed_id)
         assert len(remaining) == 2
         assert removed_id not in [member.id for member in remaining]
-        assert cluster.nodes[removed].machine.members.get(removed_id), "it must not have applied the removal"
+        assert cluster.replicas[removed].machine.members.get(removed_id), (
+            "it must not have applied the removal"
+        )
 
     in_cluster(test, strict_reconfig_check=False)

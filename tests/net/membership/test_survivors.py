@@ -133,7 +133,7 @@ def test_last_survivor_can_be_recovered_although_it_was_excluded() -> None:
         sim.crash("n2")
         await sim.sleep(5.0)
         async with cluster.client("client", (cluster.client_url("n1"),)) as client:
-            await client.remove_member(cluster.nodes["n2"].member_id)
+            await client.remove_member(cluster.replicas["n2"].member_id)
         await reboot(sim, "n2")
         assert not sim.running("n2")
         output = await recover(sim, cluster, "n2")
@@ -154,14 +154,14 @@ def test_recovery_removes_a_member_whose_earlier_removal_was_rejected() -> None:
         assert leader is not None
         for name in sorted(set(cluster.names) - {leader}):
             sim.crash(name)
-        node = cluster.nodes[leader]
-        other = next(member for member in node.members() if member.name != leader)
+        replica = cluster.replicas[leader]
+        other = next(member for member in replica.members() if member.name != leader)
         removal = conditional_change(MemberCommand.REMOVE, other, b"an outdated digest")
-        node.requests.propose_change(MemberCommand.REMOVE, removal, lambda _: None)
+        replica.requests.propose_change(MemberCommand.REMOVE, removal, lambda _: None)
         await sim.sleep(0.5)
         await recover(sim, cluster, leader)
         await reboot(sim, leader)
-        assert [member.name for member in cluster.nodes[leader].members()] == [leader]
+        assert [member.name for member in cluster.replicas[leader].members()] == [leader]
 
     in_unchecked_cluster(test)
 

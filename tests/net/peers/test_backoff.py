@@ -9,7 +9,7 @@ from tercet.net.connections.channel import Identity
 from tercet.net.peers.transport import Peers
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.idle_node import NoServer, idle_node
+from tests.support.net.idle_replica import NoServer, idle_replica
 
 
 def test_peer_that_closes_after_the_handshake_is_redialed_with_backoff() -> None:
@@ -31,7 +31,9 @@ def test_peer_that_closes_after_the_handshake_is_redialed_with_backoff() -> None
             nursery.start_soon(accept_and_close)
             nursery.start_soon(
                 Peers(
-                    sim.world_for("a"), idle_node(sim.world_for("a"), Identity(7, 1)), {2: ("http://b:2380",)}
+                    sim.world_for("a"),
+                    idle_replica(sim.world_for("a"), Identity(7, 1)),
+                    {2: ("http://b:2380",)},
                 ).run,
                 NoServer(),
             )

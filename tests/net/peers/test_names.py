@@ -60,11 +60,11 @@ def test_member_that_no_peer_can_reach_receives_a_snapshot(was_connected: bool) 
         await write_through(sim, cluster, leader, 60)
         await sim.sleep(1)
         assert cluster.needs_snapshot(follower)
-        follower_id = cluster.nodes[follower].member_id
+        follower_id = cluster.replicas[follower].member_id
         if was_connected:
 
             def remove_record(name: str, event: str, peer: str) -> None:
-                if cluster.nodes[leader].connected_since(follower_id) is not None:
+                if cluster.replicas[leader].connected_since(follower_id) is not None:
                     sim.host(follower).record = ""
 
             sim.host(leader).on_io = remove_record
@@ -120,9 +120,9 @@ def test_members_that_swap_addresses_recover_while_their_records_are_stale() -> 
         for host in hosts:
             sim.restart(host.name)
         await sim.sleep(8)
-        for node in cluster.nodes.values():
-            others = [other.member_id for other in cluster.nodes.values() if other is not node]
-            assert all(node.connected_since(other) is not None for other in others)
+        for replica in cluster.replicas.values():
+            others = [other.member_id for other in cluster.replicas.values() if other is not replica]
+            assert all(replica.connected_since(other) is not None for other in others)
         await write_through(sim, cluster, "n1")
 
     in_cluster(test)
@@ -133,16 +133,16 @@ def test_attempt_that_hangs_since_before_a_peer_started_leads_to_no_reverse_conn
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, follower = roles(cluster)
-        follower_id = cluster.nodes[follower].member_id
+        follower_id = cluster.replicas[follower].member_id
         sim.network.names.delay = 60.0
         sim.kill(follower)
         await sim.sleep(1)
         sim.network.names.delay = 0.0
         sim.restart(follower)
         await sim.sleep(0.5)
-        assert cluster.nodes[leader].connected_since(follower_id) is None  # the attempt still hangs
+        assert cluster.replicas[leader].connected_since(follower_id) is None  # the attempt still hangs
         await sim.sleep(2)
-        assert cluster.nodes[leader].connected_since(follower_id) is not None
+        assert cluster.replicas[leader].connected_since(follower_id) is not None
         messages = [message for _, _, message, _ in sim.host(leader).lines]
         assert "cannot reach peer; using a connection that it has dialed" not in messages
 

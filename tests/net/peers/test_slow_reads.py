@@ -31,7 +31,7 @@ def test_reads_and_renewals_complete_if_each_round_outlasts_its_retry(members: i
                 lease = await client.lease_grant(60)
                 await client.get(b"key")
                 assert await client.lease_keep_alive_once(lease.id) == 60
-        assert cluster.nodes[follower].requests.reads.overdue_rounds > 0, "a round must have been retried"
+        assert cluster.replicas[follower].requests.reads.overdue_rounds > 0, "a round must have been retried"
 
     in_cluster(test, members=members)
 
@@ -73,7 +73,7 @@ def test_reads_and_renewals_do_not_wait_behind_entries(writes_through: str) -> N
                 await at_leader.lease_keep_alive_once(lease.id, timeout=0.6)
                 await at_follower.lease_keep_alive_once(lease.id, timeout=0.9)
             nursery.cancel_scope.cancel()
-        assert cluster.nodes[leader].machine.revision > 4, "the writes must have made progress too"
+        assert cluster.replicas[leader].machine.revision > 4, "the writes must have made progress too"
         assert cluster.states[leader].current_term == term
 
     in_cluster(test)

@@ -52,7 +52,7 @@ from tercet.net.peers.transport import UNKNOWN_PEERS_MAX, Peers
 from tercet.net.real.world import RealClock, real_world
 from tercet.net.world import Connection
 
-from tests.support.net.idle_node import NoServer, idle_node
+from tests.support.net.idle_replica import NoServer, idle_replica
 from tests.support.net.peers.fuzz_peers import fuzz
 from tests.support.net.peers.harness import CLUSTER, Harness, harness
 
@@ -163,7 +163,7 @@ async def test_calls_beyond_the_window_queue_and_delay_no_other_method() -> None
 
 async def test_call_to_a_disconnected_peer_fails_as_unavailable() -> None:
     world = real_world("test", seed=1, write_log=lambda line: None)
-    peers = Peers(world, idle_node(world, Identity(CLUSTER, 1)), {2: ("http://127.0.0.1:1",)})
+    peers = Peers(world, idle_replica(world, Identity(CLUSTER, 1)), {2: ("http://127.0.0.1:1",)})
     with pytest.raises(RpcError) as error:
         await peers.call(2, "echo", b"", 1)
     assert error.value.code == Status.UNAVAILABLE
@@ -197,7 +197,9 @@ async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(hang_up)
-        nursery.start_soon(Peers(world, idle_node(world, Identity(CLUSTER, 1)), {2: (url,)}).run, NoServer())
+        nursery.start_soon(
+            Peers(world, idle_replica(world, Identity(CLUSTER, 1)), {2: (url,)}).run, NoServer()
+        )
         with trio.fail_after(90):
             await until(lambda: len(clock.waits) >= 100)
         nursery.cancel_scope.cancel()
@@ -241,10 +243,10 @@ async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> No
     async with harness() as one, harness() as itself:
         itself.server._identity = Identity(CLUSTER, 1)
         urls = {1: (f"http://{one.address}",), 2: (f"http://{itself.address}",)}
-        peers = Peers(one.world, idle_node(one.world, Identity(CLUSTER, 1)), urls)
+        peers = Peers(one.world, idle_replica(one.world, Identity(CLUSTER, 1)), urls)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run, NoServer())
-            await until(lambda: peers._node.connected_since(2) is not None)
+            await until(lambda: peers._replica.connected_since(2) is not None)
             peers.send([heartbeat(1, 2)])
             await one.arrived.wait()
             nursery.cancel_scope.cancel()
@@ -462,17 +464,17 @@ async def test_channel_preserves_order_and_rejects_data_beyond_its_limit() -> No
 
 async def test_added_member_is_dialed_and_removed_member_is_disconnected() -> None:
     async with harness() as one:
-        peers = Peers(one.world, idle_node(one.world, Identity(CLUSTER, 1)), {})
+        peers = Peers(one.world, idle_replica(one.world, Identity(CLUSTER, 1)), {})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run, NoServer())
             await until(lambda: peers._nursery is not None)
-            assert peers._node.connected_since(2) is None
+            assert peers._replica.connected_since(2) is None
             peers.set_members({1: ("http://127.0.0.1:1",), 2: (f"http://{one.address}",)})
             assert list(peers.peers) == [2], "a member must not dial itself"
-            await until(lambda: peers._node.connected_since(2) is not None)
+            await until(lambda: peers._replica.connected_since(2) is not None)
             peers.set_members({})
-            assert peers.peers == {} and peers._node.connected_since(2) is None
-            await until(lambda: peers._node.inbox.events == [Unreachable(2)])
+            assert peers.peers == {} and peers._replica.connected_since(2) is None
+            await until(lambda: peers._replica.inbox.events == [Unreachable(2)])
             nursery.cancel_scope.cancel()
 
 
@@ -487,19 +489,19 @@ async def test_dialing_an_invalid_url_raises_os_error(url: str) -> None:
 
 async def test_member_without_urls_is_dialed_once_it_has_one() -> None:
     async with harness() as one:
-        peers = Peers(one.world, idle_node(one.world, Identity(CLUSTER, 1)), {2: ()})
+        peers = Peers(one.world, idle_replica(one.world, Identity(CLUSTER, 1)), {2: ()})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run, NoServer())
             await trio.testing.wait_all_tasks_blocked()
-            assert peers._node.connected_since(2) is None
+            assert peers._replica.connected_since(2) is None
             peers.set_members({2: (f"http://{one.address}",)})
-            await until(lambda: peers._node.connected_since(2) is not None)
+            await until(lambda: peers._replica.connected_since(2) is not None)
             nursery.cancel_scope.cancel()
 
 
 async def test_unknown_peer_is_dialed_back_until_it_is_removed() -> None:
     async with harness() as one:
-        peers = Peers(one.world, idle_node(one.world, Identity(CLUSTER, 1)), {})
+        peers = Peers(one.world, idle_replica(one.world, Identity(CLUSTER, 1)), {})
         urls = (f"http://{one.address}",)
         assert peers.add_unknown(2, urls)
         peers.set_members({})
@@ -515,7 +517,7 @@ async def test_removed_member_learns_of_its_removal_in_the_handshake() -> None:
     async with harness() as one:
         one.server._admission = lambda sender, urls: HelloReject("gone", removed=True)
         peers = one.peers(Identity(CLUSTER, 1))
-        received = peers._node.removal.confirmed
+        received = peers._replica.removal.confirmed
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peers.run, NoServer())
             await received.wait()
@@ -532,7 +534,7 @@ async def test_hello_carries_the_senders_urls() -> None:
         one.server._admission = admit
         peers = Peers(
             one.world,
-            idle_node(one.world, Identity(CLUSTER, 1)),
+            idle_replica(one.world, Identity(CLUSTER, 1)),
             {2: (f"http://{one.address}",)},
             ("http://me:1",),
         )

@@ -17,7 +17,7 @@ from tercet.net.server.gateway.gateway import Gateway
 from tercet.net.server.http.connection import make_http1_handler
 from tercet.net.server.http.parser import BODY_BYTES_MAX
 
-from tests.support.net.server.http_harness import Methods, http_node, serve_http
+from tests.support.net.server.http_harness import Methods, http_replica, serve_http
 
 
 def request(path: str, body: bytes = b"{}", *headers: str, method: str = "POST", host: str = "x") -> bytes:
@@ -61,7 +61,7 @@ async def exchange(conversation: Sequence[bytes], cut: int) -> tuple[bytes, list
     methods = Methods()
     world = real_world("n1", log_level="fatal", environment={})
     data = b"".join(conversation)
-    async with serve_http(world, make_http1_handler(http_node(), config, methods)) as connect:
+    async with serve_http(world, make_http1_handler(http_replica(), config, methods)) as connect:
         connection = (await connect()).connection
         received = b""
         with suppress(OSError):  # the server may close early

@@ -141,7 +141,7 @@ def test_leader_is_not_stalled_from_the_moment_at_which_it_commits() -> None:
         harness.inject("no-appends", harness.last)
         harness.start_write()
         await harness.sim.sleep(4)
-        leader = harness.cluster.nodes[harness.leader]
+        leader = harness.cluster.replicas[harness.leader]
         monitor = harness.cluster.services[harness.leader].health_monitor
         assert monitor.reporter.own_report().is_commit_stalled
         stalled_at_index = leader.state.commit_index

@@ -11,62 +11,62 @@ import trio
 
 from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import TIMEOUT
-from tercet.net.node.fitness import Problem
-from tercet.net.node.node import Node
+from tercet.net.replica.fitness import Problem
+from tercet.net.replica.replica import Replica
 from tercet.net.server.http.parser import BODY_BYTES_MAX, ProtocolError, RequestParser
 
-from tests.support.net.server.http_harness import Methods, http_node
+from tests.support.net.server.http_harness import Methods, http_replica
 from tests.support.net.server.http_requests import fetch, serving
 
 
 async def test_version_and_unknown_paths() -> None:
-    status, headers, body = await fetch(http_node(), "GET", "/version")
+    status, headers, body = await fetch(http_replica(), "GET", "/version")
     assert (status, body) == (200, b'{"etcdserver":"3.4.35","etcdcluster":"3.4.0"}')
     assert headers["content-type"] == "application/json"
     assert headers["access-control-allow-origin"] == "*"
-    status, headers, body = await fetch(http_node(), "POST", "/version", b"x")
+    status, headers, body = await fetch(http_replica(), "POST", "/version", b"x")
     assert (status, headers["allow"], body) == (405, "get", b"Method Not Allowed\n")
-    assert (await fetch(http_node(), "GET", "/nope"))[::2] == (404, b"404 page not found\n")
-    assert (await fetch(http_node(), "OPTIONS", "/v3/kv/range"))[::2] == (200, b"")
+    assert (await fetch(http_replica(), "GET", "/nope"))[::2] == (404, b"404 page not found\n")
+    assert (await fetch(http_replica(), "OPTIONS", "/v3/kv/range"))[::2] == (200, b"")
 
 
-@pytest.mark.parametrize(("node", "path", "status", "body"), [
-    (http_node(), "/health", 200, b'{"health":"true"}'),
-    (http_node(has_leader=False), "/health", 503, b'{"health":"false"}\n'),
-    (http_node(has_leader=False), "/health?serializable=true", 200, b'{"health":"true"}'),
-    (http_node(read_error=TIMEOUT), "/health", 503, b'{"health":"false"}\n'),
-    (http_node(alarms=(Alarm(1, 1),)), "/health", 503, b'{"health":"false"}\n'),
-    (http_node(alarms=(Alarm(1, 1),)), "/health?exclude=NOSPACE", 200, b'{"health":"true"}'),
-    (http_node(), "/livez", 200, b"ok\n"),
-    (http_node(), "/livez?verbose=true", 200, b"[+]serializable_read ok\nok\n"),
-    (http_node(), "/readyz/linearizable_read", 200, b"ok\n"),
-    (http_node(is_learner=True), "/readyz/non_learner", 503,
+@pytest.mark.parametrize(("replica", "path", "status", "body"), [
+    (http_replica(), "/health", 200, b'{"health":"true"}'),
+    (http_replica(has_leader=False), "/health", 503, b'{"health":"false"}\n'),
+    (http_replica(has_leader=False), "/health?serializable=true", 200, b'{"health":"true"}'),
+    (http_replica(read_error=TIMEOUT), "/health", 503, b'{"health":"false"}\n'),
+    (http_replica(alarms=(Alarm(1, 1),)), "/health", 503, b'{"health":"false"}\n'),
+    (http_replica(alarms=(Alarm(1, 1),)), "/health?exclude=NOSPACE", 200, b'{"health":"true"}'),
+    (http_replica(), "/livez", 200, b"ok\n"),
+    (http_replica(), "/livez?verbose=true", 200, b"[+]serializable_read ok\nok\n"),
+    (http_replica(), "/readyz/linearizable_read", 200, b"ok\n"),
+    (http_replica(is_learner=True), "/readyz/non_learner", 503,
      b"[-]non_learner failed: not supported for learner\n\n"),
-    (http_node(), "/readyz/nope", 404, b"404 page not found\n"),
-    (http_node(alarms=(Alarm(1, 2),)), "/readyz", 503,
+    (http_replica(), "/readyz/nope", 404, b"404 page not found\n"),
+    (http_replica(alarms=(Alarm(1, 2),)), "/readyz", 503,
      b"[-]data_corruption failed: alarm activated: CORRUPT\n"
      b"[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n[+]fitness ok\n\n"),
-    (http_node(problem=Problem.WAL), "/livez", 200, b"ok\n"),
-    (http_node(problem=Problem.WAL), "/readyz?exclude=fitness", 200, b"ok\n"),
-    (http_node(problem=Problem.NO_SPACE, is_paused=True), "/readyz/fitness", 503,
+    (http_replica(problem=Problem.WAL), "/livez", 200, b"ok\n"),
+    (http_replica(problem=Problem.WAL), "/readyz?exclude=fitness", 200, b"ok\n"),
+    (http_replica(problem=Problem.NO_SPACE, is_paused=True), "/readyz/fitness", 503,
      b"[-]fitness failed: this member has a nearly full disk\n\n"),
-    (http_node(problem=Problem.NO_SPACE, is_cluster_full=True), "/readyz", 200, b"ok\n"),
-    (http_node(read_error=TIMEOUT), "/readyz?exclude=linearizable_read", 200, b"ok\n"),
+    (http_replica(problem=Problem.NO_SPACE, is_cluster_full=True), "/readyz", 200, b"ok\n"),
+    (http_replica(read_error=TIMEOUT), "/readyz?exclude=linearizable_read", 200, b"ok\n"),
 ])  # fmt: skip
-async def test_health(node: Node, path: str, status: int, body: bytes) -> None:
-    assert (await fetch(node, "GET", path))[::2] == (status, body)
+async def test_health(replica: Replica, path: str, status: int, body: bytes) -> None:
+    assert (await fetch(replica, "GET", path))[::2] == (status, body)
 
 
 async def test_health_includes_the_reason_since_version_3_5() -> None:
-    assert (await fetch(http_node(), "GET", "/health", version="3.5.9"))[
+    assert (await fetch(http_replica(), "GET", "/health", version="3.5.9"))[
         2
     ] == b'{"health":"true","reason":""}'
-    body = (await fetch(http_node(has_leader=False), "GET", "/health", version="3.5.9"))[2]
+    body = (await fetch(http_replica(has_leader=False), "GET", "/health", version="3.5.9"))[2]
     assert json.loads(body) == {"health": "false", "reason": "RAFT NO LEADER"}
 
 
 async def test_metrics_have_the_prometheus_format() -> None:
-    status, headers, body = await fetch(http_node(), "GET", "/metrics")
+    status, headers, body = await fetch(http_replica(), "GET", "/metrics")
     assert status == 200
     assert headers["content-type"].startswith("text/plain; version=0.0.4")
     assert 'promhttp_metric_handler_requests_total{code="200"} 1.0' in body.decode().splitlines()
@@ -74,7 +74,7 @@ async def test_metrics_have_the_prometheus_format() -> None:
 
 async def test_gateway_serves_a_unary_call() -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b'{"key":"Zm9v"}', "Authorization: secret")
         status, headers, body = await client.response()
@@ -89,7 +89,7 @@ async def test_gateway_serves_a_unary_call() -> None:
 
 async def test_empty_authorization_header_is_passed_as_a_token() -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b'{"key":"Zm9v"}', "Authorization:")
         await client.response()
@@ -98,7 +98,7 @@ async def test_empty_authorization_header_is_passed_as_a_token() -> None:
 
 async def test_handler_may_respond_later() -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/put", b'{"key":"Zm9v","value":"YmFy"}')
         while not methods.deferred_check:
@@ -126,28 +126,28 @@ async def test_handler_may_respond_later() -> None:
 async def test_gateway_rejects_invalid_requests(
     method: str, path: str, sent: bytes, status: int, part: bytes
 ) -> None:
-    found, _, body = await fetch(http_node(), method, path, sent)
+    found, _, body = await fetch(http_replica(), method, path, sent)
     assert found == status
     assert part in body
 
 
 async def test_keepalive_stream_ends_with_the_request_body() -> None:
-    status, _, body = await fetch(http_node(), "POST", "/v3/lease/keepalive", b'{"ID":"7"}{"ID":8}')
+    status, _, body = await fetch(http_replica(), "POST", "/v3/lease/keepalive", b'{"ID":"7"}{"ID":8}')
     assert status == 200
     assert body == b'{"result":{"ID":"7","TTL":"9"}}\n{"result":{"ID":"8","TTL":"9"}}\n'
 
 
 async def test_stream_error_is_the_last_line_or_else_the_http_status() -> None:
-    status, _, body = await fetch(http_node(), "POST", "/v3/lease/keepalive", b'{"ID":7}{"ID":666}')
+    status, _, body = await fetch(http_replica(), "POST", "/v3/lease/keepalive", b'{"ID":7}{"ID":666}')
     assert status == 200
     assert json.loads(body.splitlines()[1])["error"]["http_code"] == 404
-    status, _, body = await fetch(http_node(), "POST", "/v3/lease/keepalive", b'{"ID":666}')
+    status, _, body = await fetch(http_replica(), "POST", "/v3/lease/keepalive", b'{"ID":666}')
     assert (status, json.loads(body)["error"]["grpc_code"]) == (404, 5)
 
 
 async def test_watch_outlives_the_request_body_and_ends_on_disconnect() -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/watch", b'{"create_request":{"key":"YQ==","watch_id":"4"}}')
         await client.until(b'{"result":{"watch_id":"4","created":true}}\n')
@@ -157,7 +157,7 @@ async def test_watch_outlives_the_request_body_and_ends_on_disconnect() -> None:
 
 
 async def test_blocking_method_responds_like_a_plain_unary_call() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         for name, expected in [
             (b"free", (200, {"key": "ZnJlZQ=="})),
@@ -173,7 +173,7 @@ async def test_blocking_method_responds_like_a_plain_unary_call() -> None:
 
 async def test_blocking_call_is_cancelled_on_disconnect() -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         await client.send("POST", "/v3/lock/lock", b'{"name":"%s"}' % b64encode(b"taken"))
         await methods.lock_requested.wait()
@@ -184,7 +184,7 @@ async def test_blocking_call_is_cancelled_on_disconnect() -> None:
 
 async def test_calls_over_the_stream_limit_wait_and_are_dropped_on_disconnect() -> None:
     methods = Methods()
-    async with serving(http_node(), methods, streams=1) as connect:
+    async with serving(http_replica(), methods, streams=1) as connect:
         watcher, leaver, stayer = [await connect() for _ in range(3)]
         await watcher.send("POST", "/v3/watch", b'{"create_request":{"key":"YQ==","watch_id":"4"}}')
         await watcher.until(b"created")
@@ -198,7 +198,7 @@ async def test_calls_over_the_stream_limit_wait_and_are_dropped_on_disconnect() 
 
 
 async def test_http_1_0_gets_an_unchunked_response_and_a_close() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/revoke", b"{}", version="1.0")
         status, _, body = await client.response()
@@ -215,21 +215,21 @@ async def test_http_1_0_gets_an_unchunked_response_and_a_close() -> None:
     ("GET", "/a//b%20c", "/a/b%20c"),
 ])  # fmt: skip
 async def test_non_canonical_path_is_redirected(method: str, path: str, target: str) -> None:
-    status, headers, body = await fetch(http_node(), method, path)
+    status, headers, body = await fetch(http_replica(), method, path)
     assert (status, headers["location"]) == (301, target)
     shown = target.replace("&", "&amp;")
     assert body == (f'<a href="{shown}">Moved Permanently</a>.\n\n'.encode() if method == "GET" else b"")
 
 
 async def test_parse_error_after_the_first_stream_request_ends_the_input() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/keepalive", b'{"ID":5} x')
         assert (await client.response())[0] == 200
 
 
 async def test_head_has_no_body() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("HEAD", "/metrics")
         head = await client.until(b"\r\n\r\n")
@@ -239,7 +239,7 @@ async def test_head_has_no_body() -> None:
 
 
 async def test_expect_header_gets_100_continue() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b"", "Content-Length: 2", "Expect: 100-continue")
         assert (await client.until(b"\r\n\r\n")).startswith(b"HTTP/1.1 100")
@@ -253,7 +253,7 @@ async def test_expect_header_gets_100_continue() -> None:
 ])  # fmt: skip
 async def test_h2c_offer_is_ignored_and_the_body_is_read(framed: bytes) -> None:
     methods = Methods()
-    async with serving(http_node(), methods) as connect:
+    async with serving(http_replica(), methods) as connect:
         client = await connect()
         head = b"POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n"
         await client.connection.send_all(2 * (head + framed))
@@ -270,7 +270,7 @@ async def test_h2c_offer_is_ignored_and_the_body_is_read(framed: bytes) -> None:
     (b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400, b"line"),
 ], ids=["unknown method", "raw UTF-8", "bare LF", "padded length", "gzip", "two framings"])  # fmt: skip
 async def test_unusual_head(sent: bytes, status: int, part: bytes) -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.connection.send_all(sent)
         found, _, body = await client.response()
@@ -297,7 +297,7 @@ def test_parser_bounds_trailers() -> None:
 
 
 async def test_oversized_body_gets_413() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/put", b"", f"Content-Length: {BODY_BYTES_MAX + 1}")
         async with trio.open_nursery() as nursery:
@@ -316,7 +316,7 @@ async def test_oversized_body_gets_413() -> None:
     b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
 ])  # fmt: skip
 async def test_malformed_request_gets_a_client_error(garbage: bytes) -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.connection.send_all(garbage)
         client.connection.close_sending()
@@ -324,7 +324,7 @@ async def test_malformed_request_gets_a_client_error(garbage: bytes) -> None:
 
 
 async def test_disconnect_in_mid_request_does_not_affect_other_clients() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         for text in (b"GET /ver", b"POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{"):
             client = await connect()
             await client.connection.send_all(text)
@@ -335,7 +335,7 @@ async def test_disconnect_in_mid_request_does_not_affect_other_clients() -> None
 
 
 async def test_peer_port_serves_only_version_and_members() -> None:
-    async with serving(http_node(), None) as connect:
+    async with serving(http_replica(), None) as connect:
         client = await connect()
         await client.send("GET", "/members")
         _, headers, body = await client.response()

@@ -14,7 +14,7 @@ from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
 from tercet.net.server.http.cors import host_name
 
-from tests.support.net.server.http_harness import Client, Methods, http_node, serve_http
+from tests.support.net.server.http_harness import Client, Methods, http_replica, serve_http
 
 
 @asynccontextmanager
@@ -23,8 +23,10 @@ async def serving(
 ) -> AsyncIterator[Callable[[], Awaitable[Client]]]:
     lines = [] if log is None else log
     world = real_world("n1", log_level="warn", write_log=lines.append, environment={})
-    node = http_node()
-    handler = make_metrics_handler(node, config) if metrics else make_http1_handler(node, config, Methods())
+    replica = http_replica()
+    handler = (
+        make_metrics_handler(replica, config) if metrics else make_http1_handler(replica, config, Methods())
+    )
     async with serve_http(world, handler, secure=secure) as connect:
         yield connect
 
@@ -77,7 +79,7 @@ async def test_reject_cross_origin_executes_no_foreign_request(origin: str, acce
     config = MemberConfig(cors=("*", "http://a.b:80"), reject_cross_origin=True)
     methods = Methods()
     world = real_world("n1", log_level="fatal", environment={})
-    async with serve_http(world, make_http1_handler(http_node(), config, methods)) as connect:
+    async with serve_http(world, make_http1_handler(http_replica(), config, methods)) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b"{}", *([f"Origin: {origin}"] if origin else []))
         assert (await client.response())[0] == (200 if accepted else 403)

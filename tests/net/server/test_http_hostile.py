@@ -16,13 +16,13 @@ from tercet.net.real.world import real_world
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json
 from tercet.net.server.http.connection import make_http1_handler
 
-from tests.support.net.server.http_harness import Methods, http_node
+from tests.support.net.server.http_harness import Methods, http_replica
 from tests.support.net.server.http_requests import fetch, serving
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/nope", 404), ("/v3/kv/put", 405), ("/nope", 404)])
 async def test_rejected_head_request_gets_no_body(path: str, status: int) -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         await client.send("HEAD", path)
         head = await client.until(b"\r\n\r\n")
@@ -32,7 +32,7 @@ async def test_rejected_head_request_gets_no_body(path: str, status: int) -> Non
 
 
 async def test_head_request_with_a_malformed_body_gets_400_without_a_body() -> None:
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         request = b"HEAD /x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"
         await client.connection.send_all(request)
@@ -43,7 +43,7 @@ async def test_head_request_with_a_malformed_body_gets_400_without_a_body() -> N
 
 @pytest.mark.parametrize("path", ["/metrics", "/version", "/v3/kv/range", "x:1"])
 async def test_connect_is_rejected_on_every_path(path: str) -> None:
-    status, headers, body = await fetch(http_node(), "CONNECT", path)
+    status, headers, body = await fetch(http_replica(), "CONNECT", path)
     assert (status, headers["connection"], body) == (405, "close", b"Method Not Allowed\n")
 
 
@@ -55,7 +55,7 @@ async def test_connect_is_rejected_on_every_path(path: str) -> None:
     (b'{"sort_order":"\\ud800"}', 'unknown value "?" for enum etcdserverpb.RangeRequest_SortOrder'),
 ])  # fmt: skip
 async def test_body_that_exceeds_parser_limits_gets_400(body: bytes, error: str) -> None:
-    status, _, response = await fetch(http_node(), "POST", "/v3/kv/range", body)
+    status, _, response = await fetch(http_replica(), "POST", "/v3/kv/range", body)
     assert (status, json.loads(response)) == (400, {"error": error, "message": error, "code": 3})
 
 
@@ -101,7 +101,7 @@ async def test_disconnect_in_mid_stream_ends_only_that_connection(
     methods: Callable[[], Methods],
 ) -> None:
     world = real_world("n1", log_level="error", environment={})
-    handler = make_http1_handler(http_node(), MemberConfig(), methods())
+    handler = make_http1_handler(http_replica(), MemberConfig(), methods())
     body = b'{"create_request":{"key":"AA=="}}'
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body) + body
     connection: Any = BrokenPipeConnection()
@@ -131,7 +131,7 @@ class HalfClosingConnection(BrokenPipeConnection):
 
 async def test_nothing_is_sent_after_an_interrupted_header_write() -> None:
     world = real_world("n1", log_level="error", environment={})
-    handler = make_http1_handler(http_node(), MemberConfig(), Methods())
+    handler = make_http1_handler(http_replica(), MemberConfig(), Methods())
     body = b'{"create_request":{"key":"AA=="}}'
     request = b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body) + body
     connection: Any = HalfClosingConnection()
@@ -142,7 +142,7 @@ async def test_nothing_is_sent_after_an_interrupted_header_write() -> None:
 
 async def test_malformed_header_is_rejected_without_echoing_it() -> None:
     """The header may contain a token, and proxies log responses."""
-    async with serving(http_node(), Methods()) as connect:
+    async with serving(http_replica(), Methods()) as connect:
         client = await connect()
         request = b"GET /version HTTP/1.1\r\nHost: x\r\nAuthorization secret-token\r\n\r\n"
         await client.connection.send_all(request)

@@ -15,7 +15,7 @@ from tercet.net.server.http.parser import Head
 from tercet.net.server.http.protocol import HttpProtocol, InlineHandler, SendBody
 from tercet.net.world import Connection, World
 
-from tests.support.net.server.http_harness import Methods, http_node
+from tests.support.net.server.http_harness import Methods, http_replica
 from tests.support.simulated_host import run_in_world
 
 HEAD = b"Host: x\r\nUser-Agent: y\r\n"
@@ -64,7 +64,7 @@ def exchange(*pieces: bytes, half_close: bool = False, pause: float = 0.1) -> by
 
     async def run(world: World) -> bytes:
         async with trio.open_nursery() as nursery:
-            pages = Handlers(http_node(), MemberConfig(), Methods())
+            pages = Handlers(http_replica(), MemberConfig(), Methods())
             handler = make_router_handler(pages, Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
@@ -140,7 +140,7 @@ def test_slow_reader_may_take_minutes_for_a_large_response() -> None:
     async def run(world: World) -> tuple[int, float]:
         async with trio.open_nursery() as nursery:
             handler = make_router_handler(
-                Handlers(http_node(), MemberConfig(), Methods()), Echo(world, nursery)
+                Handlers(http_replica(), MemberConfig(), Methods()), Echo(world, nursery)
             )
             listener = await world.net.listen("0.0.0.0", 80)
 
@@ -170,7 +170,7 @@ def test_large_response_after_a_disconnect_is_dropped() -> None:
         ended = trio.Event()
         async with trio.open_nursery() as nursery:
             handler = make_router_handler(
-                Handlers(http_node(), MemberConfig(), Methods()), Echo(world, nursery)
+                Handlers(http_replica(), MemberConfig(), Methods()), Echo(world, nursery)
             )
             listener = await world.net.listen("0.0.0.0", 80)
 
@@ -256,7 +256,7 @@ def test_disconnect_releases_a_deferred_response() -> None:
 
 async def _served(world: World, nursery: trio.Nursery, pages: DeferringHandler) -> Connection:
     """Serve one connection with this handler and return the client's end."""
-    handler = make_router_handler(Handlers(http_node(), MemberConfig(), Methods()), pages)
+    handler = make_router_handler(Handlers(http_replica(), MemberConfig(), Methods()), pages)
     listener = await world.net.listen("0.0.0.0", 80)
 
     async def one() -> None:

@@ -13,13 +13,13 @@ from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.server.http.protocol import IDLE_SECONDS
 from tercet.net.world import Connection, World
 
-from tests.support.net.server.http_harness import Methods, http_node
+from tests.support.net.server.http_harness import Methods, http_replica
 from tests.support.simulated_host import run_in_world
 
 
 async def _serve(world: World, nursery: trio.Nursery) -> Connection:
     """Serve one connection and return the client's end."""
-    handler = make_http1_handler(http_node(), MemberConfig(), Methods())
+    handler = make_http1_handler(http_replica(), MemberConfig(), Methods())
     listener = await world.net.listen("0.0.0.0", 80)
 
     async def one() -> None:
@@ -93,7 +93,7 @@ class _LargeHandlers(Handlers):
 
 async def _read_slowly(world: World, seconds: float) -> int:
     """Read a large response with a pause of ``seconds`` before each read; return the bytes received."""
-    handler = make_router_handler(_LargeHandlers(http_node(), MemberConfig(), None))
+    handler = make_router_handler(_LargeHandlers(http_replica(), MemberConfig(), None))
     listener = await world.net.listen("0.0.0.0", 80)
     found = 0
     async with trio.open_nursery() as nursery:

@@ -34,7 +34,7 @@ from tercet.net.server.pipeline import PipelinedStream, RequestBatch
 from tercet.net.world import Connection, World
 
 from tests.support.core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
-from tests.support.net.server.http_harness import Methods, http_node
+from tests.support.net.server.http_harness import Methods, http_replica
 from tests.support.net.server.raw_client import Client, raw_client
 from tests.support.net.server.stub_server import Services, echo, echo_stream, serving
 
@@ -331,7 +331,7 @@ class Faulty:
 
 @pytest.mark.parametrize("shared", [True, False], ids=["the port of gRPC", "a port of its own"])
 async def test_handler_exception_closes_the_connection_unless_it_is_fatal(shared: bool) -> None:
-    handler = make_router_handler(Handlers(http_node(), MemberConfig(), Methods()), Faulty())
+    handler = make_router_handler(Handlers(http_replica(), MemberConfig(), Methods()), Faulty())
     log: list[str] = []
     world = real_world("front-test", write_log=log.append)
     serve = ClientServer(world, Services(), handler).serve if shared else only_http(world, handler)

@@ -21,7 +21,7 @@ async def _reported(simulation: Simulation, name: str) -> dict[str, tuple[int, i
     """Return the term and the leader's ID in each output of a member."""
     cluster = simulation.cluster
     report = cluster.services[name].health_monitor.reporter.own_report()
-    raft = json.loads(variables(cluster.nodes[name]))["raft.status"]
+    raft = json.loads(variables(cluster.replicas[name]))["raft.status"]
     outputs = {"health": (report.term, report.leader), "/debug/vars": (raft["term"], int(raft["lead"], 16))}
 
     async def program(_: World) -> None:
@@ -45,12 +45,12 @@ def test_follower_with_a_slow_disk_reports_the_new_term_and_its_leader_after_the
         await simulation.sim.sleep(1)
         leader = cluster.leader() or ""
         successor, slow = (name for name in cluster.names if name != leader)
-        old_term = cluster.nodes[slow].term
-        successor_id = cluster.nodes[successor].member_id
+        old_term = cluster.replicas[slow].term
+        successor_id = cluster.replicas[successor].member_id
         simulation.nemesis.begin(Fault(0, "slow-disk", targets=(slow,), amount=_FSYNC_SECONDS * 1000))
-        cluster.nodes[leader].inbox.post(TransferLeader(successor_id))
+        cluster.replicas[leader].inbox.post(TransferLeader(successor_id))
         await simulation.sim.sleep(0.5)
-        assert (cluster.nodes[slow].term, cluster.nodes[slow].leader_id) == (old_term + 1, successor_id)
+        assert (cluster.replicas[slow].term, cluster.replicas[slow].leader_id) == (old_term + 1, successor_id)
         outputs = await _reported(simulation, slow)
         assert outputs == dict.fromkeys(outputs, (old_term, 0))
 

@@ -17,7 +17,7 @@ from tercet.core.wire.proto.cluster_health_pb2 import (
 )
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import http_request
-from tercet.net.node.reports import BASIC, INTERNALS, REPORT_METHOD, ReportQuery, gather_reports
+from tercet.net.replica.reports import BASIC, INTERNALS, REPORT_METHOD, ReportQuery, gather_reports
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -34,7 +34,7 @@ def parts_of(report: MemberReport) -> set[str]:
 
 
 async def report_of_n2(cluster: Cluster, query: ReportQuery) -> MemberReport:
-    peer = cluster.nodes["n2"].member_id
+    peer = cluster.replicas["n2"].member_id
     return (await gather_reports(cluster.parts["n1"].peer_calls, [peer], query, 1))[peer]
 
 
@@ -63,7 +63,7 @@ def test_clients_can_request_only_details_and_the_peer_port_shows_no_optional_pa
                     "/tercetpb.ClusterHealth/Reports", query, ReportsResponse.FromString
                 )
                 assert [parts_of(report) for report in response.reports] == [expected] * 3
-        peer_url = cluster.nodes["n1"].members()[0].peer_urls[0]
+        peer_url = cluster.replicas["n1"].members()[0].peer_urls[0]
         shown = json.loads((await http_request(Dialer(sim.world_for("app")), peer_url, "/report")).body)
         assert "term" in shown
         assert not OPTIONAL_PARTS & set(shown)
@@ -86,7 +86,7 @@ def test_member_ignores_unknown_fields_of_a_query_and_rejects_a_malformed_one() 
 def test_console_accepts_unknown_and_missing_fields_and_omits_a_malformed_report() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def respond_as_another_build(_: bytes) -> bytes:
-            report = MemberReport(member_id=cluster.nodes["n2"].member_id, details=MemberDetails(quota=7))
+            report = MemberReport(member_id=cluster.replicas["n2"].member_id, details=MemberDetails(quota=7))
             field_1000 = b"\xc0\x3e\x01"
             report.MergeFromString(field_1000)
             report.details.MergeFromString(field_1000)

@@ -136,7 +136,7 @@ def on_member(
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         world = sim.adopt("c1")
         await world.clock.sleep(3)
-        name, node = max(cluster.nodes.items(), key=lambda item: item[1].leader_id != item[1].member_id)
+        name, replica = max(cluster.replicas.items(), key=lambda item: item[1].leader_id != item[1].member_id)
         endpoint, memory = cluster.endpoints[int(name[1:]) - 1], sim.world_for(name).request_memory
         async with open_client(world, [endpoint], request_timeout=30) as client:
             await client.get(b"k")
@@ -146,7 +146,7 @@ def on_member(
                     endpoint,
                     memory,
                     client,
-                    lambda: node.requests.pending_bytes,
+                    lambda: replica.requests.pending_bytes,
                     cluster.parts[name].committer,
                 )
             )

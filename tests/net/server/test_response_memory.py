@@ -119,7 +119,7 @@ def test_write_transaction_that_repeats_a_range_is_applied_without_its_response(
     async def test(member: Member) -> None:
         client, everything = member.client, Get(b"k/", range_end=b"k0")
         assert len((await client.txn((), [Put(b"a", b"1"), everything, everything])).responses) == 3
-        counters = member.cluster.nodes["n1"].machine.counters
+        counters = member.cluster.replicas["n1"].machine.counters
         before = counters.response_bytes
         async with client.watch(b"b") as changes:
             with pytest.raises(OutcomeUnknown, match="the request was applied"):
@@ -141,7 +141,7 @@ def test_deletion_with_too_many_previous_values_is_applied_without_its_response(
         with pytest.raises(OutcomeUnknown, match="the request was applied"):
             await client.delete(b"k/", range_end=b"k0", prev_kv=True)
         assert not (await client.get(b"k/", range_end=b"k0")).count
-        assert not member.cluster.nodes["n1"].machine.store._pins
+        assert not member.cluster.replicas["n1"].machine.store._pins
 
     on_member(test)
 
@@ -149,7 +149,7 @@ def test_deletion_with_too_many_previous_values_is_applied_without_its_response(
 def test_write_responses_that_are_not_read_delay_a_compaction_for_a_bounded_time() -> None:
     async def test(member: Member) -> None:
         clock = member.world.clock
-        store = member.cluster.nodes["n1"].machine.store
+        store = member.cluster.replicas["n1"].machine.store
         await member.send(REQUESTS["write-txn"]())
         await clock.sleep(0.5)
         await member.client.put(b"k/00", b"new")

@@ -14,7 +14,7 @@ from tercet.net.config.member_config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler
 
-from tests.support.net.server.http_harness import Client, Methods, http_node, serve_http
+from tests.support.net.server.http_harness import Client, Methods, http_replica, serve_http
 from tests.support.net.server.service_harness import ServiceHarness
 
 
@@ -47,7 +47,7 @@ class Browser:
 
 
 def _handler(methods: Methods, **options: Any) -> Any:
-    return make_http1_handler(http_node(), MemberConfig(**options), methods)
+    return make_http1_handler(http_replica(), MemberConfig(**options), methods)
 
 
 async def test_watch_accepts_further_requests_and_ends_on_close() -> None:
@@ -105,7 +105,7 @@ async def test_misbehaving_watch_client_ends_only_its_own_connection() -> None:
     harness = ServiceHarness(world)
     hub = harness.services.watch.hub
     async with serve_http(
-        world, make_http1_handler(http_node(), MemberConfig(), harness.services)
+        world, make_http1_handler(http_replica(), MemberConfig(), harness.services)
     ) as connect:
         unreadable = Browser(await connect())
         await unreadable.open()
@@ -128,7 +128,7 @@ async def test_ping_during_a_large_event_gets_a_pong() -> None:
     world = real_world("n", seed=1)
     harness = ServiceHarness(world)
     async with serve_http(
-        world, make_http1_handler(http_node(), MemberConfig(), harness.services)
+        world, make_http1_handler(http_replica(), MemberConfig(), harness.services)
     ) as connect:
         slow = Browser(await connect())
         await slow.open()
@@ -149,7 +149,7 @@ async def test_ping_during_a_large_event_gets_a_pong() -> None:
 async def test_close_is_detected_on_a_server_streaming_method() -> None:
     world = real_world("n", seed=1)
     services = ServiceHarness(world).services
-    async with serve_http(world, make_http1_handler(http_node(), MemberConfig(), services)) as connect:
+    async with serve_http(world, make_http1_handler(http_replica(), MemberConfig(), services)) as connect:
         browser = Browser(await connect())
         await browser.open("/v3/election/observe")
         await browser.send(TextMessage(data='{"name":"YQ=="}'))  # no leader, so no response

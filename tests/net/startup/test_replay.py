@@ -41,7 +41,7 @@ def test_restart_applies_a_long_unsaved_log_in_batches() -> None:
             await add.receive()
             for number in range(PUTS):
                 await client.put(b"key%d" % number, bytes(VALUE))
-        configuration = cluster.nodes["n1"].state.configuration
+        configuration = cluster.replicas["n1"].state.configuration
         assert configuration.learners
         sim.kill("n1")
         counting = patch.object(Committer, "commit_replayed", count_and_commit)

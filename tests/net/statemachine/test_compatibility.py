@@ -273,7 +273,7 @@ def test_canary_with_another_event_type_stores_nothing_that_the_majority_cannot_
         world._sim.kill("n1")
         cluster.start_one("n1")
         await trio.sleep(3)
-        cluster.nodes[world.leader].transfer_leadership(cluster.nodes["n1"].member_id)
+        cluster.replicas[world.leader].transfer_leadership(cluster.replicas["n1"].member_id)
         async with tercet.connect(Cluster.client_url("n1"), timeout=20) as db:
             await trio.sleep(0.1)
             await db.call("shop.pay")
@@ -297,8 +297,8 @@ def test_member_with_an_unreadable_class_serves_the_rest_and_reports_the_cause()
             await trio.sleep(6)
 
         async def health(name: str) -> tuple[str, str]:
-            node = cluster.nodes[name]
-            checks = HealthChecks(node, None, cluster.members[name].notices)
+            replica = cluster.replicas[name]
+            checks = HealthChecks(replica, None, cluster.members[name].notices)
             return await checks.health(
                 cluster.sim.world_for(name), serializable=False, exclude=[]
             ), checks.warning()

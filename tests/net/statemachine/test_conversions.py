@@ -395,7 +395,7 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
             await trio.sleep(15)
             for name, member in world._cluster.members.items():
                 checks, own = (
-                    HealthChecks(member.node, None, member.notices),
+                    HealthChecks(member.replica, None, member.notices),
                     world._cluster.sim.world_for(name),
                 )
                 assert await checks.health(own, serializable=False, exclude=[]) == expected
@@ -412,7 +412,7 @@ def test_import_beyond_the_quota_keeps_the_state_also_in_a_nearly_empty_database
             await db.call("shop.pay", 1)
             request = ManageRequest(
                 kind="IMPORT", id=1, machine="shop", replace=True, size=3 << 30,
-                schema=next(iter(world._cluster.nodes["n1"].machine.custom.groups[SCHEMAS].values())),
+                schema=next(iter(world._cluster.replicas["n1"].machine.custom.groups[SCHEMAS].values())),
             )  # fmt: skip
             with pytest.raises(tercet.Rejected, match="exceed the free database space"):
                 await db._rpc.call("/tercetpb.Machines/Manage", request, bytes)
@@ -431,7 +431,7 @@ def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
         await trio.sleep(3)
         await world.deploy(second)
         await trio.sleep(8)
-        nodes = world._cluster.nodes
+        nodes = world._cluster.replicas
         nodes[world.leader].transfer_leadership(0)
         await trio.sleep(3)
         divisors[0] = 1

@@ -259,8 +259,8 @@ def test_timer_that_blocks_each_leader_until_it_is_deposed_is_suspended() -> Non
             await db.call(Simulated.schedule, "block", 1)
         await trio.sleep(45)
         assert max(blocks.values()) == 2
-        for node in world._cluster.nodes.values():
-            assert suspended_count(node.machine.custom.groups, "simulated") == 1
+        for replica in world._cluster.replicas.values():
+            assert suspended_count(replica.machine.custom.groups, "simulated") == 1
 
     blocks.clear()
     tercet.SimulatedWorld(1, members=3, machines=[Simulated]).run(scenario)

@@ -290,7 +290,7 @@ def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Relea
                             return
                     assert await db.call("generated.read") > 0
         with trio.fail_after(5):
-            rows = (node.machine.custom for node in world._cluster.nodes.values())
+            rows = (replica.machine.custom for replica in world._cluster.replicas.values())
             first, *others = rows
             while any(one.groups != first.groups for one in others):  # noqa: ASYNC110
                 await trio.sleep(0.013)

@@ -45,7 +45,7 @@ def test_awaited_entry_is_committed_at_the_usual_interval() -> None:
             await sim.sleep(2)
             await client.put(b"key", b"value")
             started = sim.now
-            await parts.committer.wait_saved(parts.node.applied_index)
+            await parts.committer.wait_saved(parts.replica.applied_index)
             assert sim.now - started < 2 * COMMIT_SECONDS
 
     in_cluster(test, members=1, snapshot_count=10_000)
@@ -60,7 +60,7 @@ def test_members_whose_commits_are_out_of_phase_converge() -> None:
                 await client.put(b"key", b"value")
                 await sim.sleep(0.15)
                 if number == 3:
-                    await cluster.parts["n2"].committer.wait_saved(cluster.nodes["n2"].applied_index)
+                    await cluster.parts["n2"].committer.wait_saved(cluster.replicas["n2"].applied_index)
             violations = []
             for _ in range(20):
                 await client.put(b"key", b"value")
@@ -83,7 +83,7 @@ def test_graceful_shutdown_commits_the_last_writes(members: int) -> None:
         committer = cluster.parts[leader].committer
         async with cluster.client("c1") as client:
             await client.put(b"key", b"value")
-        revision = cluster.nodes[leader].machine.revision
+        revision = cluster.replicas[leader].machine.revision
         assert committer.meta.revision < revision
         cluster.shut_down(leader)
         await sim.sleep(0.5)

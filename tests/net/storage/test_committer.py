@@ -16,8 +16,8 @@ from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
 from tercet.net.real.world import real_world
+from tercet.net.replica.replica import Replica
 from tercet.net.startup.recovery import is_obsolete, match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage, StorageFailed
@@ -25,12 +25,12 @@ from tercet.net.world import World
 from tercet.sim.checkers.state_dump import dump
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     apply_entry,
     install_machine,
     set_state,
 )
-from tests.support.net.storage.entries import ME, TERM, attach_node, entry
+from tests.support.net.storage.entries import ME, TERM, attach_replica, entry
 from tests.support.simulated_host import run_in_world
 
 ENTRIES = 48
@@ -57,8 +57,10 @@ CRASHES = [("disk", 0), ("disk", 12), ("sync", 0), ("sync", 15)]
 class OpenMember:
     """An open data directory with the log replayed, as after a member's startup."""
 
-    def __init__(self, storage: Storage, committer: Committer, node: Node, log: tuple[Entry, ...]) -> None:
-        self.storage, self.committer, self.node, self.log = storage, committer, node, log
+    def __init__(
+        self, storage: Storage, committer: Committer, replica: Replica, log: tuple[Entry, ...]
+    ) -> None:
+        self.storage, self.committer, self.replica, self.log = storage, committer, replica, log
 
     @classmethod
     async def open(
@@ -67,15 +69,15 @@ class OpenMember:
         storage, recovered = await Storage.open(world, data_dir, ME, segment_bytes=4096)
         committer = Committer(world, data_dir, storage, limits)
         _, entries, _ = await match_log(storage, recovered, committer.meta)
-        node = attach_node(world, committer)
+        replica = attach_replica(world, committer)
         for found in entries:
-            if found.index > node.machine.applied_index:
-                apply_entry(node, found)
-        return cls(storage, committer, node, entries)
+            if found.index > replica.machine.applied_index:
+                apply_entry(replica, found)
+        return cls(storage, committer, replica, entries)
 
     async def append_and_apply(self, index: int) -> None:
         await self.storage.append(HardState(TERM, 0xA1, index - 1), (entry(index),))
-        apply_entry(self.node, entry(index))
+        apply_entry(self.replica, entry(index))
 
     def close(self) -> None:
         self.committer.close()
@@ -95,19 +97,19 @@ class CrashRun:
 
     async def run_workload(self, world: World) -> None:
         member = await OpenMember.open(world)
-        for index in range(member.node.machine.applied_index + 1, ENTRIES + 1):
+        for index in range(member.replica.machine.applied_index + 1, ENTRIES + 1):
             await member.append_and_apply(index)
             self.acknowledged = index
-            if member.node.machine.purging:
-                member.node.machine.purge(LIMITS.purge_records)
+            if member.replica.machine.purging:
+                member.replica.machine.purge(LIMITS.purge_records)
             if index % 3 == 0:
                 await member.committer.commit()
         member.close()
 
     async def recover(self, world: World) -> None:
         member = await OpenMember.open(world)
-        self.found_index = member.node.machine.applied_index
-        self.found_state = dump(member.node.machine)
+        self.found_index = member.replica.machine.applied_index
+        self.found_state = dump(member.replica.machine)
         member.close()
 
     async def run(self, operation: str, crash_at: int, crash_again_at: int) -> bool:
@@ -160,7 +162,7 @@ def test_log_is_truncated_behind_backend_index() -> None:
         await trial.run_workload(world)
         again = await OpenMember.open(world)
         assert again.log[0].index == again.committer.meta.base_index + 1
-        assert dump(again.node.machine) == STATES[ENTRIES]
+        assert dump(again.replica.machine) == STATES[ENTRIES]
         again.close()
         return again.committer.meta, world.disk.list("/data/member/wal")
 
@@ -179,7 +181,7 @@ def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
             await member.append_and_apply(index)
             await member.committer.commit()
         member.close()
-        return sum(type(event) is SnapshotReady for event in member.node.inbox.events)
+        return sum(type(event) is SnapshotReady for event in member.replica.inbox.events)
 
     assert run_in_world(body) == 3  # with entries 20, 30 and 40
 
@@ -187,9 +189,9 @@ def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
 def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
-        node, bases = member.node, []
+        replica, bases = member.replica, []
         behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
-        set_state(node, leadership=SimpleNamespace(progress=(behind,)))
+        set_state(replica, leadership=SimpleNamespace(progress=(behind,)))
         for index in range(1, ENTRIES + 1):
             await member.append_and_apply(index)
             await member.committer.commit()
@@ -219,9 +221,9 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
 
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
-        node, bases = member.node, []
+        replica, bases = member.replica, []
         set_state(
-            node,
+            replica,
             leadership=SimpleNamespace(
                 progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False),)
             ),
@@ -245,7 +247,7 @@ def test_retention_expires_if_follower_never_catches_up() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
         behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
-        set_state(member.node, leadership=SimpleNamespace(progress=(behind,)))
+        set_state(member.replica, leadership=SimpleNamespace(progress=(behind,)))
         for index in range(1, ENTRIES + 1):
             await member.append_and_apply(index)
             await member.committer.commit()
@@ -262,7 +264,7 @@ def test_retention_lasts_while_a_follower_that_loads_slowly_responds() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
         loading = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=True)
-        set_state(member.node, leadership=SimpleNamespace(progress=(loading,)))
+        set_state(member.replica, leadership=SimpleNamespace(progress=(loading,)))
         for index in range(1, ENTRIES + 1):
             await member.append_and_apply(index)
             await member.committer.commit()
@@ -308,11 +310,13 @@ def test_raft_learns_log_base_only_after_it_is_durable() -> None:
         for index in range(1, 21):
             await member.append_and_apply(index)
             await member.committer.commit()
-            for event in member.node.inbox.events:
+            for event in member.replica.inbox.events:
                 assert isinstance(event, SnapshotReady)
                 assert event.release <= member.committer.meta.base_index
                 assert event.meta.index <= member.committer.meta.index
-        releases = [event.release for event in member.node.inbox.events if isinstance(event, SnapshotReady)]
+        releases = [
+            event.release for event in member.replica.inbox.events if isinstance(event, SnapshotReady)
+        ]
         assert releases == sorted(releases) and len(releases) >= 2
         member.close()
 
@@ -323,10 +327,10 @@ def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
     async def body(world: World) -> None:
         member = await OpenMember.open(world)
         await member.append_and_apply(1)
-        apply_entry(member.node, entry(2), is_persisted=False)  # committed by a quorum of other members
+        apply_entry(member.replica, entry(2), is_persisted=False)  # committed by a quorum of other members
         await member.committer.commit()
         assert member.committer.meta.index == 0
-        set_state(member.node, persisted_index=2)
+        set_state(member.replica, persisted_index=2)
         await member.committer.commit()
         assert member.committer.meta.index == 2
         member.close()
@@ -337,11 +341,11 @@ def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
 def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
     async def body(world: World) -> None:
         member = await OpenMember.open(world, CommitterConfig(value_cache_bytes=2000))
-        machine = member.node.machine
+        machine = member.replica.machine
         for number in range(1, 400):
             request = rpc.PutRequest(key=b"key%d" % (number % 20), value=b"%d" % number * 100)
             apply_entry(
-                member.node,
+                member.replica,
                 Entry(TERM, number, encode_command(Command.PUT, 1, number, request.SerializeToString())),
             )
             if number % 50 == 0:
@@ -374,8 +378,8 @@ class Receiver(CrashRun):
     async def run_workload(self, world: World) -> None:
         source = SnapshotSource()
         member = await OpenMember.open(world)
-        node = member.node
-        for index in range(node.machine.applied_index + 1, 11):
+        replica = member.replica
+        for index in range(replica.machine.applied_index + 1, 11):
             await member.append_and_apply(index)
             self.acknowledged = index
             if index == 6:
@@ -383,9 +387,9 @@ class Receiver(CrashRun):
         self.installing = True
         staging = await member.committer.receive()
         await staging.commit(source.rows)
-        install_machine(node, await member.committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8)))
-        self.acknowledged = node.machine.applied_index
-        for index in range(node.machine.applied_index + 1, ENTRIES + 1):
+        install_machine(replica, await member.committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8)))
+        self.acknowledged = replica.machine.applied_index
+        for index in range(replica.machine.applied_index + 1, ENTRIES + 1):
             await member.append_and_apply(index)
             self.acknowledged = index
             await member.committer.commit()
@@ -420,7 +424,7 @@ def test_copy_never_overwrites_a_snapshot_that_arrives_between_its_steps(
             nursery.start_soon(defragment)
             with suppress(StorageFailed):
                 install_machine(
-                    member.node, await committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
+                    member.replica, await committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
                 )
         member.close()
         assert (await OpenMember.open(world)).committer.meta.index == ENTRIES - 8
@@ -567,16 +571,16 @@ def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
         opened = await OpenMember.open(world, CommitterConfig())
         for index in range(1, 9):
             await opened.append_and_apply(index)
-        store = opened.node.machine.store
+        store = opened.replica.machine.store
         store.pin(begin := store.compacted)
         store.compact(store.revision)
-        opened.node.machine.purging = True
+        opened.replica.machine.purging = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(opened.committer.defragment)
             await world.clock.sleep(1.0)
-            assert opened.node.machine.purging
+            assert opened.replica.machine.purging
             store.unpin(begin)
-        assert not opened.node.machine.purging
+        assert not opened.replica.machine.purging
         opened.close()
 
     run_in_world(main)
@@ -593,22 +597,22 @@ def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
 
     async def main(world: World) -> None:
         opened = await OpenMember.open(world)
-        node, committer = opened.node, opened.committer
+        replica, committer = opened.replica, opened.committer
         for index, (command, request) in enumerate(requests, 1):
             data = encode_command(command, 0xA1, index, request.SerializeToString())
             await opened.storage.append(HardState(TERM, 0xA1, index - 1), (Entry(TERM, index, data),))
-            apply_entry(node, Entry(TERM, index, data))
+            apply_entry(replica, Entry(TERM, index, data))
             if index >= 6:
                 await committer.commit()
-        while node.machine.purging:
-            node.machine.purge(100)
+        while replica.machine.purging:
+            replica.machine.purge(100)
         await committer.commit()
         await committer.commit()
-        kept = dump(node.machine)
+        kept = dump(replica.machine)
         opened.close()
         again = await OpenMember.open(world)
-        assert again.node.machine.store.latest(b"k0") is None
-        assert dump(again.node.machine) == kept
+        assert again.replica.machine.store.latest(b"k0") is None
+        assert dump(again.replica.machine) == kept
         again.close()
 
     run_in_world(main)
@@ -629,7 +633,7 @@ def test_no_commit_follows_a_failed_one(monkeypatch: pytest.MonkeyPatch) -> None
             with pytest.raises(StorageFailed):
                 await member.committer.commit()
         member.close()
-        assert dump((await OpenMember.open(world)).node.machine) == dump(member.node.machine)
+        assert dump((await OpenMember.open(world)).replica.machine) == dump(member.replica.machine)
 
     run_in_world(body)
 

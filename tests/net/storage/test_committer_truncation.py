@@ -16,7 +16,7 @@ from tercet.net.storage.committer import (
 )
 from tercet.net.world import DiskSpace
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     set_state,
 )
 from tests.support.net.storage.committer_bench import CommitterBench, on_bench
@@ -24,12 +24,12 @@ from tests.support.net.storage.committer_bench import CommitterBench, on_bench
 
 async def truncations(bench: CommitterBench, last_index: int) -> dict[int, int]:
     """Commit puts of one size singly. Return the log bases that Raft has received, by the applied index."""
-    while bench.node.applied_index < last_index:
+    while bench.replica.applied_index < last_index:
         await bench.put()
         await bench.committer.commit()
     return {
         event.meta.index: event.release
-        for event in bench.node.inbox.events
+        for event in bench.replica.inbox.events
         if isinstance(event, SnapshotReady)
     }
 
@@ -86,7 +86,7 @@ def test_full_member_keeps_no_tail_from_before_its_start(
 ) -> None:
     async def test(bench: CommitterBench) -> None:
         await bench.put()
-        await bench.committer.commit_replayed(bench.node.state.configuration)
+        await bench.committer.commit_replayed(bench.replica.state.configuration)
         if restarts:
             bench.committer.close()
             bench = CommitterBench(bench.host, bench.world, bench.storage, CommitterConfig(), bench.nursery)
@@ -99,11 +99,13 @@ def test_full_member_keeps_no_tail_from_before_its_start(
 def test_log_base_is_never_one_that_raft_has_dropped() -> None:
     async def test(bench: CommitterBench) -> None:
         def drop_five_entries() -> None:
-            if bench.node.applied_index >= 5:
-                kept = range(6, bench.node.applied_index + 1)
-                set_state(bench.node, log=log_of(tuple(Entry(100 + index, index, b"") for index in kept), 5))
+            if bench.replica.applied_index >= 5:
+                kept = range(6, bench.replica.applied_index + 1)
+                set_state(
+                    bench.replica, log=log_of(tuple(Entry(100 + index, index, b"") for index in kept), 5)
+                )
 
-        bench.node.on_applied.append(drop_five_entries)
+        bench.replica.on_applied.append(drop_five_entries)
         assert await truncations(bench, 11) == {10: 6}
         assert bench.committer.meta.base_term == 106
 
@@ -133,7 +135,7 @@ def test_log_is_retained_for_a_follower_up_to_a_size(
         monkeypatch.setattr(committer_module, "LOADING_SECONDS", 0.0)
         scale_disk(bench, 0.5)
         set_state(
-            bench.node,
+            bench.replica,
             leadership=leading(follower(2, is_paused=activity == "paused", active=True)).leadership,
         )
         if activity != "paused":

@@ -16,7 +16,7 @@ from tercet.core.errors import Corruption
 from tercet.core.machine import Alarm, Command
 from tercet.core.mvcc.chunks import DATA_BUCKET
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.fitness import Problem
+from tercet.net.replica.fitness import Problem
 from tercet.net.storage import committer as committer_module
 from tercet.net.storage import record_chunks
 from tercet.net.storage.committer import (
@@ -30,8 +30,8 @@ from tercet.net.storage.committer import (
 from tercet.net.storage.views import ViewRevoked
 from tercet.net.storage.wal import StorageFailed
 
-from tests.support.net.idle_node import (
-    idle_node,
+from tests.support.net.idle_replica import (
+    idle_replica,
     set_state,
 )
 from tests.support.net.storage.committer_bench import CommitterBench, on_bench
@@ -68,11 +68,11 @@ def test_few_small_entries_are_collected_unless_something_waits(reason: str, sec
         committer = bench.committer
         await start(bench)
         committer.is_urgent = reason == "urgent"
-        bench.node.backlog.is_full = reason == "backlog"
+        bench.replica.backlog.is_full = reason == "backlog"
         await bench.put()
         await bench.sleep(0.001)
         if reason == "membership":
-            bench.node.members_index = 2
+            bench.replica.members_index = 2
         await bench.put(size=256 << 10 if reason == "large" else 1)
         if reason == "many":
             await bench.put()
@@ -80,7 +80,7 @@ def test_few_small_entries_are_collected_unless_something_waits(reason: str, sec
             bench.nursery.start_soon(committer.wait_saved, 1)
         assert await bench.seconds_until(lambda: bench.saved_indexes) == seconds
         await bench.sleep(2)
-        assert bench.saved_indexes == [bench.node.applied_index]
+        assert bench.saved_indexes == [bench.replica.applied_index]
 
     on_bench(test, snapshot_count=199)
 
@@ -104,9 +104,9 @@ def test_saved_entries_do_not_count_toward_the_next_commit() -> None:
 def test_slow_commit_is_reported_and_followed_by_a_full_interval() -> None:
     async def test(bench: CommitterBench) -> None:
         committer = bench.committer
-        fitness = bench.node.fitness
-        bench.node.backlog.is_full = True
-        bench.node.update_backlog = lambda: None  # so that it stays full
+        fitness = bench.replica.fitness
+        bench.replica.backlog.is_full = True
+        bench.replica.update_backlog = lambda: None  # so that it stays full
         bench.host.disk.commit_ns = 200_000_000
         await bench.put()
         bench.nursery.start_soon(committer.run)
@@ -147,11 +147,11 @@ def test_commit_waits_for_raft_and_is_not_repeated(raft: dict[str, object]) -> N
     async def test(bench: CommitterBench) -> None:
         committer = bench.committer
         await bench.put()
-        in_step = bench.node.state
-        set_state(bench.node, **raft)
+        in_step = bench.replica.state
+        set_state(bench.replica, **raft)
         await committer.commit()
         assert not bench.saved_indexes
-        bench.node.state = in_step
+        bench.replica.state = in_step
         async with trio.open_nursery() as nursery:
             nursery.start_soon(committer.commit)
             nursery.start_soon(committer.commit)
@@ -173,7 +173,7 @@ def test_committed_values_are_evicted_and_read_back(is_replay: bool, monkeypatch
         store = bench.machine.store
         values = [record.data for record in store.records()]
         if is_replay:
-            await committer.commit_replayed(bench.node.state.configuration)
+            await committer.commit_replayed(bench.replica.state.configuration)
         else:
             await committer.commit()
         assert committer.meta == load_machine(committer.backend).meta
@@ -192,7 +192,7 @@ def test_records_that_a_replay_drops_are_deleted_afterward() -> None:
         await bench.compact()
         bench.machine.purge(100)
         assert committer.is_compacting()
-        await committer.commit_replayed(bench.node.state.configuration)
+        await committer.commit_replayed(bench.replica.state.configuration)
         assert committer.is_compacting() and not committer.has_stored_compaction(13)
         file_bytes, used_bytes = committer.sizes()
         assert committer.reclaimable_bytes() == file_bytes - used_bytes + committer.obsolete_bytes() > 0
@@ -215,7 +215,7 @@ def test_physical_compaction_is_paced_and_waits_for_its_commit_only_without_spac
         committer = bench.committer
         await write_history(bench)
         await start(bench)
-        bench.node.fitness.problem = problem
+        bench.replica.fitness.problem = problem
         bench.machine.alarms = tuple(Alarm(1, kind) for kind in alarms)
         await bench.compact()
         assert committer.is_compacting()
@@ -314,12 +314,12 @@ def test_defragmentation_copies_only_after_the_compaction_is_stored(monkeypatch:
             await bench.put(b"live%d" % number)
             await write_history(bench)
         await bench.compact()
-        set_state(bench.node, persisted_index=0)
+        set_state(bench.replica, persisted_index=0)
         bench.host.disk.copy_ns = 1_000_000_000
         bench.nursery.start_soon(committer.defragment)
         await bench.sleep(0.25)
         assert not committer.space.temporary_files
-        set_state(bench.node, persisted_index=bench.node.applied_index)
+        set_state(bench.replica, persisted_index=bench.replica.applied_index)
         await bench.sleep(0.1)
         assert committer.space.temporary_files and not committer.is_compacting()
 
@@ -329,16 +329,16 @@ def test_defragmentation_copies_only_after_the_compaction_is_stored(monkeypatch:
 def test_copy_reports_the_disk_space_and_its_failure_is_harmless() -> None:
     async def test(bench: CommitterBench) -> None:
         committer = bench.committer
-        node = idle_node(bench.world)
-        node.fitness.room_bytes = 0
-        committer.attach(node)
-        assert node.fitness.room_bytes == inf
+        replica = idle_replica(bench.world)
+        replica.fitness.room_bytes = 0
+        committer.attach(replica)
+        assert replica.fitness.room_bytes == inf
         bench.host.disk.capacity = 1_000_000
         with pytest.raises(OSError):
             await committer.defragment(spare_bytes=1_000_000)
         assert not committer.space.temporary_files
         await committer.defragment()
-        assert node.fitness.room_bytes == committer.space.room() < 1_000_000
+        assert replica.fitness.room_bytes == committer.space.room() < 1_000_000
         assert committer.file_room() + committer.backend.size() == committer.backend.size_limit()
 
     on_bench(test)
@@ -392,7 +392,7 @@ def test_installation_closes_and_removes_the_files_that_it_replaces() -> None:
         assert disk.list("/data/member") == names and not committer.space.temporary_files
         assert committer.meta.installed
         assert await bench.seconds_until(lambda: not committer.meta.installed) == COMMIT_SECONDS
-        assert not bench.node.inbox.events  # Raft knows the base of its snapshot
+        assert not bench.replica.inbox.events  # Raft knows the base of its snapshot
         committer.close()
         for backend in (old, staged, committer.backend):
             with pytest.raises(OSError):
@@ -448,9 +448,9 @@ def test_unsaved_entries_and_open_views_are_reported_as_pending_work() -> None:
         work = RecordedWork(committer.report_work, expects_idle=True)
         assert work.queues == [True] and work.leftovers == [(1, 13)]
         assert [(wait.entry, wait.needs_disk) for wait in work.waits] == [(13, True)]
-        set_state(bench.node, installing=True)
+        set_state(bench.replica, installing=True)
         assert not RecordedWork(committer.report_work).waits
-        set_state(bench.node, installing=None)
+        set_state(bench.replica, installing=None)
         await bench.compact()
         await committer.commit()
         committer.view_for_peer(2)
@@ -520,14 +520,14 @@ def test_defragmentation_ends_although_writes_never_pause(event: str) -> None:
         await write_history(bench)
         staged = await bench.stage_snapshot()
         await bench.compact()
-        set_state(bench.node, installing=True)
+        set_state(bench.replica, installing=True)
         with bench.world.clock.timeout(1) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(bench.committer.defragment)
                 await bench.sleep(0.05)
                 if event == "snapshot":
                     await bench.install(staged)
-                set_state(bench.node, installing=None)
+                set_state(bench.replica, installing=None)
                 bench.host.disk.commit_ns = 50_000_000
                 bench.nursery.start_soon(write)
         assert not scope.cancelled_caught

@@ -18,7 +18,7 @@ def test_two_tasks_can_pause_at_the_failpoint_of_the_last_step(monkeypatch: pyte
         runner = CompactionRunner(sim.world_for("c1"), records=10)
         async with trio.open_nursery() as nursery:
             for _ in range(2):
-                nursery.start_soon(runner.step, cluster.nodes["n1"].machine)
+                nursery.start_soon(runner.step, cluster.replicas["n1"].machine)
         assert sum("finished scheduled compaction" in line for line in sim.host("c1").lines) == 2
 
     in_cluster(test, members=1)

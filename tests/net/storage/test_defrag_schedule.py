@@ -166,7 +166,7 @@ def test_member_waits_for_a_paced_compaction() -> None:
             await client.compact(deleted_at + 1, physical=True)
             await client.compact(revision)
         await sim.sleep(5)
-        assert cluster.nodes["n1"].machine.purging
+        assert cluster.replicas["n1"].machine.purging
         assert logged(sim, "starting defragment") == 0
         await sim.sleep(15)
         assert file_bytes(cluster) < _FULL_BYTES
@@ -204,7 +204,9 @@ def test_write_succeeds_immediately_after_a_physical_compaction_and_disarming_th
                     await sim.sleep(0.2)
             await client.compact(revision, physical=True)
             disarm = rpc.AlarmRequest(
-                action=rpc.AlarmRequest.DEACTIVATE, memberID=cluster.nodes["n1"].member_id, alarm=rpc.NOSPACE
+                action=rpc.AlarmRequest.DEACTIVATE,
+                memberID=cluster.replicas["n1"].member_id,
+                alarm=rpc.NOSPACE,
             )
             await client.call(_SERVICE + "Alarm", disarm, bytes)
             await client.put(b"key", _VALUE)

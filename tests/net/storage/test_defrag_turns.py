@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.fitness import Problem
+from tercet.net.replica.fitness import Problem
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
@@ -118,7 +118,7 @@ def test_busy_member_keeps_its_turn(fault: str) -> None:
             sim.host(name).disk.copy_ns = 0
         if fault.startswith("transfer"):
             target = busy if fault == "transfer-to-busy" else other
-            cluster.nodes[leader].transfer_leadership(cluster.nodes[target].member_id)
+            cluster.replicas[leader].transfer_leadership(cluster.replicas[target].member_id)
         elif fault == "restart-leader":
             sim.kill(leader)
             sim.restart(leader)
@@ -173,7 +173,7 @@ def test_next_member_waits_until_the_previous_one_has_caught_up_or_its_pause_has
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await make_due(sim, cluster, copy_seconds=1)
         busy = await first_busy_member(sim, cluster)
-        cluster.nodes[busy].fitness._find_problem = lambda: Problem.BACKEND
+        cluster.replicas[busy].fitness._find_problem = lambda: Problem.BACKEND
         await sim.sleep(9)
         assert events(sim, cluster) == [(busy, _STARTED), (busy, _FINISHED)]
         await assert_all_take_turns(sim, cluster, 3)

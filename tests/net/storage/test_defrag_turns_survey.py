@@ -13,29 +13,29 @@ from trio.testing import MockClock
 from tercet.core import rpc_errors
 from tercet.core.members import MemberView
 from tercet.net.connections.channel import Identity
-from tercet.net.node.fitness import Problem
+from tercet.net.replica.fitness import Problem
 from tercet.net.storage.defrag_turns import DefragTurns
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
     set_leading,
     set_state,
 )
 
 
 class Member:
-    """The node, the peer calls and the schedule of a member that is due. Member 1 leads."""
+    """The replica, the peer calls and the schedule of a member that is due. Member 1 leads."""
 
     def __init__(self, member_id: int, members: dict[int, Member]) -> None:
         self.id = member_id
         self.members = members
-        self.node = idle_node(identity=Identity(1, member_id), is_leader=member_id == 1)
-        self.node.limits.request_timeout = 4
-        self.node.machine.members.load([MemberView(i, "", ()) for i in (3, 2, 1)], [])
-        self.node.applier.applied_index = 300
-        set_state(self.node, commit_index=300)
-        self.responder = Responder(self.node)
+        self.replica = idle_replica(identity=Identity(1, member_id), is_leader=member_id == 1)
+        self.replica.limits.request_timeout = 4
+        self.replica.machine.members.load([MemberView(i, "", ()) for i in (3, 2, 1)], [])
+        self.replica.applier.applied_index = 300
+        set_state(self.replica, commit_index=300)
+        self.responder = Responder(self.replica)
         self.is_due = True
         self.has_just_finished = False
         self.unreachable_until = 0.0
@@ -46,7 +46,7 @@ class Member:
             is_ready=lambda: self.is_due, is_paused=lambda: self.has_just_finished
         )
         calls: Any = self
-        self.turns = DefragTurns(clock, self.node, calls, schedule)
+        self.turns = DefragTurns(clock, self.replica, calls, schedule)
 
     async def call_leader(self, method: str, payload: bytes) -> Any:
         response = await self.members[1].handlers[method](payload)
@@ -88,7 +88,7 @@ async def test_busy_member_loses_its_turn_only_if_it_stays_unreachable(
     members[2].unreachable_until = seconds
     with members[2].turns.busy():
         assert await members[3].turns.is_next() != keeps_turn
-    assert trio.current_time() < 2 * members[1].node.limits.request_timeout
+    assert trio.current_time() < 2 * members[1].replica.limits.request_timeout
 
 
 @pytest.mark.parametrize("successful_surveys", [0, 1])
@@ -102,7 +102,7 @@ async def test_member_whose_survey_fails_is_skipped_until_it_retries(
 
 
 async def test_former_leader_grants_no_turn(autojump_clock: MockClock, members: dict[int, Member]) -> None:
-    set_leading(members[1].node, False)
+    set_leading(members[1].replica, False)
     assert await whose_turn(members) == []
 
 
@@ -128,6 +128,6 @@ async def test_member_is_busy_while_it_recovers_from_its_defragmentation(
     problem: Problem | None,
 ) -> None:
     members[3].has_just_finished = has_just_finished
-    members[3].node.applier.applied_index -= lag
-    members[3].node.fitness.problem = problem
+    members[3].replica.applier.applied_index -= lag
+    members[3].replica.fitness.problem = problem
     assert await members[2].turns.is_next() != bool(has_just_finished and (lag or problem))

@@ -17,7 +17,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.state_machines import call_machine
 from tercet.net.common.cluster_health import State
-from tercet.net.node.fitness import Problem
+from tercet.net.replica.fitness import Problem
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.definition import definition_of
@@ -78,9 +78,9 @@ async def compact(client: RpcClient) -> None:
 
 
 def is_full(cluster: Cluster, name: str = "n1") -> bool:
-    node = cluster.nodes[name]
-    assert not node.alarms
-    return node.fitness.problem is Problem.NO_SPACE
+    replica = cluster.replicas[name]
+    assert not replica.alarms
+    return replica.fitness.problem is Problem.NO_SPACE
 
 
 def leave_little_space(sim: SimWorld, name: str) -> None:
@@ -178,13 +178,13 @@ def test_cluster_without_a_quorum_with_room_rejects_puts_until_a_deletion(full_c
             await sim.sleep(1.5)
             await fill(sim, client)  # the truncation of the log may have made room
             await sim.sleep(1.5)
-            index = cluster.nodes["n3"].applied_index
+            index = cluster.replicas["n3"].applied_index
             with pytest.raises(RpcError, match="space exceeded"):
                 await client.lease_grant(10)
-            assert cluster.nodes["n3"].applied_index == index  # rejected writes do not fill the log
-            term = cluster.nodes["n3"].term
+            assert cluster.replicas["n3"].applied_index == index  # rejected writes do not fill the log
+            term = cluster.replicas["n3"].term
             await sim.sleep(10)
-            assert cluster.nodes["n3"].term == term
+            assert cluster.replicas["n3"].term == term
             assert (await cluster.services["n3"].health_monitor.health()).state is State.NO_SPACE
             await client.delete(b"key", range_end=b"kez")
             await compact(client)
@@ -207,7 +207,7 @@ def test_one_full_member_sends_its_clients_to_the_others_and_resumes(is_leader: 
             await client.put(b"key", _VALUE)
         async with cluster.client("c2", urls, request_timeout=1) as client:
             assert (await client.get(b"key")).kvs
-        assert cluster.nodes[full].applied_index < cluster.nodes[other].applied_index
+        assert cluster.replicas[full].applied_index < cluster.replicas[other].applied_index
         return_space(sim, full)
         await sim.sleep(1)
         async with cluster.client("c3", urls[:1]) as client:
@@ -229,7 +229,7 @@ def test_full_member_that_is_needed_catches_up_only_if_that_fits(missed_puts: in
                 await client.put(b"key%d" % number, bytes(10_000))
             cluster.shut_down(*set(cluster.names) - {full, leader})
             await sim.sleep(10)
-            assert cluster.nodes[full].fitness.is_paused == bool(missed_puts)
+            assert cluster.replicas[full].fitness.is_paused == bool(missed_puts)
             if missed_puts:
                 return_space(sim, full)
             assert (await client.delete(b"key")).deleted == 1
@@ -243,12 +243,12 @@ def test_full_member_that_is_needed_catches_up_only_if_that_fits(missed_puts: in
 def test_leader_stays_if_all_disks_fill_together(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await shrink_disk(sim, *cluster.names)
-        term = cluster.nodes["n1"].term
+        term = cluster.replicas["n1"].term
         for name in cluster.names:
             leave_little_space(sim, name)
         await sim.sleep(3)
-        assert cluster.nodes["n1"].fitness.is_cluster_full
-        assert cluster.nodes["n1"].term == term
+        assert cluster.replicas["n1"].fitness.is_cluster_full
+        assert cluster.replicas["n1"].term == term
 
     in_cluster(test, members=5, seed=seed, wal_segment_bytes=_SEGMENT_BYTES)
 
@@ -283,7 +283,7 @@ def test_lease_ends_if_its_holder_reaches_only_a_full_member(has_other_endpoint:
             async with KeepAlive(client, lease.id):
                 leave_little_space(sim, full)
                 await sim.sleep(8)
-                assert (lease.id in cluster.nodes[leader].machine.lessor) == has_other_endpoint
+                assert (lease.id in cluster.replicas[leader].machine.lessor) == has_other_endpoint
 
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
@@ -301,7 +301,7 @@ def test_client_revokes_and_compacts_through_the_endpoint_after_a_full_member() 
             await client.lease_revoke(lease.id)
         async with cluster.client("c3", urls) as client:
             await client.compact(1)
-        assert lease.id not in cluster.nodes[leader].machine.lessor
+        assert lease.id not in cluster.replicas[leader].machine.lessor
 
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
@@ -315,14 +315,14 @@ def test_leadership_does_not_return_to_a_full_member_for_its_state_machine() -> 
             cluster.options_of[name] = {"machines": ()}
             await restart(sim, cluster, name)
         assert cluster.leader() == "n1"
-        term = cluster.nodes["n1"].term
+        term = cluster.replicas["n1"].term
         leave_little_space(sim, "n1")
         await sim.sleep(4)
         async with cluster.client("c2", (cluster.client_url("n2"),), request_timeout=0.5) as client:
             for _ in range(50):
                 await client.put(b"key", b"value")
                 await sim.sleep(0.2)
-        assert cluster.nodes["n2"].term == term + 1
+        assert cluster.replicas["n2"].term == term + 1
 
     in_cluster(test, machines=(definition_of(Files),), wal_segment_bytes=_SEGMENT_BYTES)
 
@@ -452,7 +452,7 @@ def test_snapshot_that_does_not_fit_leaves_free_space() -> None:
             await client.put(b"key", b"value")
         disk.capacity = None
         await sim.sleep(20)  # includes the leader's pause
-        assert cluster.nodes[follower].applied_index == cluster.nodes[leader].applied_index
+        assert cluster.replicas[follower].applied_index == cluster.replicas[leader].applied_index
 
     knobs = {"snapshot.chunk_bytes": 3_000, "snapshot.commit_chunks": 1}
     with override_knobs(knobs):

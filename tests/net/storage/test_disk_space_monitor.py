@@ -13,14 +13,14 @@ import trio
 from trio.testing import MockClock
 
 from tercet.net.common.safeguards import VARIABLE, Safeguard
-from tercet.net.node.fitness import NEAR_FULL_BYTES, Problem
+from tercet.net.replica.fitness import NEAR_FULL_BYTES, Problem
 from tercet.net.storage.disk_space import SpaceMonitor
 from tercet.net.world import DiskSpace
 
-from tests.support.net.idle_node import (
-    idle_node,
+from tests.support.net.idle_replica import (
+    idle_replica,
 )
-from tests.support.net.node_bench import RecordingProbe
+from tests.support.net.replica_bench import RecordingProbe
 
 RESERVE = 800
 
@@ -32,8 +32,8 @@ class Member:
         self.free = {"data": data_free, "wal": wal_free}
         self.sizes = (1000, 400)
         self.on_measure: Callable[[], None] = lambda: None
-        self.node = idle_node()
-        self.reports = self.node.set_disk_room = Mock(wraps=self.node.set_disk_room)
+        self.replica = idle_replica()
+        self.reports = self.replica.set_disk_room = Mock(wraps=self.replica.set_disk_room)
         self.world: Any = SimpleNamespace(disk=self, clock=trio, environment={}, probe=RecordingProbe())
         self.monitor = SpaceMonitor(self.world, "data", "wal", lambda: self.sizes, quota)
 
@@ -62,12 +62,12 @@ async def test_room_for_writes_for_cleanup_and_within_the_reserve(
     rooms: tuple[float, ...],
 ) -> None:
     member = Member(data_free, wal_free)
-    member.node.fitness.problem = problem
-    member.node.fitness.is_paused = is_paused
+    member.replica.fitness.problem = problem
+    member.replica.fitness.is_paused = is_paused
     await member.monitor.measure()
-    member.monitor.report_to(member.node)
+    member.monitor.report_to(member.replica)
     member.world.environment[VARIABLE] = Safeguard.DISK_RESERVE
-    member.monitor.report_to(member.node)
+    member.monitor.report_to(member.replica)
     member.reports.assert_called_once_with(*rooms)
     assert [sample.value for sample in member.monitor.samples()] == list(filter(None, (data_free, wal_free)))
 
@@ -139,5 +139,5 @@ async def test_nearly_full_disk_is_measured_more_often(
 ) -> None:
     member = Member(None, RESERVE + room)
     with trio.move_on_after(1.05):
-        await member.monitor.run(member.node)
+        await member.monitor.run(member.replica)
     assert member.reports.call_count == reports

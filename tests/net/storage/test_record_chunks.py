@@ -35,10 +35,10 @@ from tercet.net.storage.committer import Committer, CommitterConfig
 from tercet.net.storage.record_chunks import ChunkCommit, ValueReader
 from tercet.net.storage.wal import Storage
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     apply_entry,
 )
-from tests.support.net.storage.entries import ME, TERM, attach_node
+from tests.support.net.storage.entries import ME, TERM, attach_replica
 
 
 class Stored:
@@ -202,10 +202,12 @@ def test_file_size_follows_the_live_bytes_after_compaction_and_defragmentation(
         world = real_world("test", seed=1, log_level="error", environment={})
         storage, _ = await Storage.open(world, folder, ME, segment_bytes=4096)
         with closing(storage), closing(Committer(world, folder, storage, CommitterConfig())) as committer:
-            node = attach_node(world, committer)
+            replica = attach_replica(world, committer)
 
             def apply(kind: Command, request: bytes) -> None:
-                apply_entry(node, Entry(TERM, node.applied_index + 1, encode_command(kind, 1, 1, request)))
+                apply_entry(
+                    replica, Entry(TERM, replica.applied_index + 1, encode_command(kind, 1, 1, request))
+                )
 
             for turn in range(40):
                 for number, (size, overwrites) in enumerate(values):
@@ -213,7 +215,7 @@ def test_file_size_follows_the_live_bytes_after_compaction_and_defragmentation(
                     apply(Command.PUT, rpc.PutRequest(key=key, value=bytes(size)).SerializeToString())
                 if (turn + 1) % rounds_per_commit == 0 or turn == 39:
                     await committer.commit()
-            store = node.machine.store
+            store = replica.machine.store
             apply(Command.COMPACTION, rpc.CompactionRequest(revision=store.revision).SerializeToString())
             await committer.defragment()
             backend, live = committer.backend, live_bytes(store)
@@ -232,19 +234,21 @@ async def test_defragmentation_of_a_file_without_free_pages_hardly_extends_it(tm
     world = real_world("test", seed=1, log_level="error", environment={})
     storage, _ = await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)
     with closing(storage), closing(Committer(world, str(tmp_path), storage, CommitterConfig())) as committer:
-        node = attach_node(world, committer)
+        replica = attach_replica(world, committer)
 
         def apply(kind: Command, request: rpc.PutRequest | rpc.CompactionRequest) -> None:
             apply_entry(
-                node,
-                Entry(TERM, node.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())),
+                replica,
+                Entry(
+                    TERM, replica.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())
+                ),
             )
 
         for keys in (range(2_000), range(0, 2_000, 8)):  # every chunk gets an obsolete record
             for key in keys:
                 apply(Command.PUT, rpc.PutRequest(key=b"%d" % key, value=bytes(3_000)))
             await committer.commit()
-        apply(Command.COMPACTION, rpc.CompactionRequest(revision=node.machine.revision))
+        apply(Command.COMPACTION, rpc.CompactionRequest(revision=replica.machine.revision))
         backend = committer.backend
         before = backend.size()
         sizes: list[int] = []

@@ -41,7 +41,7 @@ def run(
     async def main() -> None:
         await simulation.sim.sleep(2)
         if members > 1 and cluster.leader() == "n1":
-            cluster.nodes["n1"].transfer_leadership(cluster.nodes["n2"].member_id)
+            cluster.replicas["n1"].transfer_leadership(cluster.replicas["n2"].member_id)
             await simulation.sim.sleep(1)
         async with cluster.client("c1", cluster.endpoints[:1]) as client:
             await test(cluster, client)
@@ -63,7 +63,7 @@ async def free(client: RpcClient, keys: int = 99) -> None:
 
 async def alarms_after_a_poll(cluster: Cluster) -> int:
     await cluster.sim.sleep(POLL_SECONDS + 2)
-    return len(cluster.nodes[cluster.leader() or ""].alarms)
+    return len(cluster.replicas[cluster.leader() or ""].alarms)
 
 
 def logged(cluster: Cluster, message: str) -> int:
@@ -147,7 +147,7 @@ def test_etcd_procedure_works_and_is_required_only_with_etcd_flags(has_peers: bo
         await call_unary(client, "Maintenance/Defragment", rpc.DefragmentRequest())
         assert await alarms_after_a_poll(cluster) == alarms
         disarm = rpc.AlarmRequest(
-            action="DEACTIVATE", memberID=cluster.nodes["n1"].member_id, alarm="NOSPACE"
+            action="DEACTIVATE", memberID=cluster.replicas["n1"].member_id, alarm="NOSPACE"
         )
         await call_unary(client, "Maintenance/Alarm", disarm)
         await client.put(b"key", _VALUE)
@@ -161,7 +161,7 @@ def test_mistaken_alarm_is_disarmed_unless_it_has_another_type() -> None:
             request = rpc.AlarmRequest(action="ACTIVATE", memberID=9, alarm=kind)
             await call_unary(client, "Maintenance/Alarm", request)
         await alarms_after_a_poll(cluster)
-        assert [alarm.kind for alarm in cluster.nodes["n1"].alarms] == [rpc.CORRUPT]
+        assert [alarm.kind for alarm in cluster.replicas["n1"].alarms] == [rpc.CORRUPT]
 
     run(test, members=1, expects=["corruption alarm"])
 

@@ -13,15 +13,15 @@ from tercet.core import rpc_errors
 from tercet.core.machine import Alarm
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.channel import Identity
-from tercet.net.node.pending import Done
+from tercet.net.replica.pending import Done
 from tercet.net.storage.quota import Quota
 from tercet.net.storage.space_alarm import POLL_SECONDS, SpaceAlarmMonitor
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
 )
-from tests.support.net.node_bench import RecordingProbe
+from tests.support.net.replica_bench import RecordingProbe
 
 ME, HEALTHY, DISCONNECTED, UNFIT = range(1, 5)
 
@@ -30,27 +30,27 @@ class Member:
     """A member with a full backend. Its proposals take effect, but time out."""
 
     def __init__(self, *, is_leader: bool, may_compact: bool = True) -> None:
-        node = self.node = idle_node(identity=Identity(1, ME), is_leader=is_leader)
-        node.machine.alarms = (Alarm(ME, rpc.NOSPACE),)
-        node.machine.store.revision = 10
-        node.links.connected_at = {HEALTHY: 0.0, UNFIT: 0.0}
-        node.fitness.has_reported_unfit = lambda member_id: member_id == UNFIT
-        self.responder = Responder(node, self.on_proposal)
+        replica = self.replica = idle_replica(identity=Identity(1, ME), is_leader=is_leader)
+        replica.machine.alarms = (Alarm(ME, rpc.NOSPACE),)
+        replica.machine.store.revision = 10
+        replica.links.connected_at = {HEALTHY: 0.0, UNFIT: 0.0}
+        replica.fitness.has_reported_unfit = lambda member_id: member_id == UNFIT
+        self.responder = Responder(replica, self.on_proposal)
         self.size = 100
         self.compactions: list[int] = []
         self.world: Any = SimpleNamespace(clock=trio, probe=RecordingProbe())
-        quota = Quota(node, lambda: (self.size, self.size), 100, auto_disarm=True)
-        self.monitor = SpaceAlarmMonitor(self.world, node, quota, self.compact if may_compact else None)
+        quota = Quota(replica, lambda: (self.size, self.size), 100, auto_disarm=True)
+        self.monitor = SpaceAlarmMonitor(self.world, replica, quota, self.compact if may_compact else None)
 
     async def compact(self, revision: int) -> bool:
         self.compactions.append(revision)
-        self.node.machine.store.compacted = revision
+        self.replica.machine.store.compacted = revision
         return True
 
     def on_proposal(self, kind: int, payload: bytes, done: Done) -> None:
         request = rpc.AlarmRequest.FromString(payload)
         alarm = Alarm(request.memberID, request.alarm)
-        assert request.action == rpc.AlarmRequest.DEACTIVATE and alarm in self.node.alarms
+        assert request.action == rpc.AlarmRequest.DEACTIVATE and alarm in self.replica.alarms
         self.responder.apply(kind, payload)
         done(rpc_errors.TIMEOUT)
 
@@ -61,11 +61,11 @@ async def test_only_the_leader_disarms_for_absent_members(
 ) -> None:
     member = Member(is_leader=is_leader)
     alarms = {Alarm(member_id, kind) for member_id in range(1, 5) for kind in (rpc.NOSPACE, rpc.CORRUPT)}
-    member.node.machine.alarms = tuple(sorted(alarms))
+    member.replica.machine.alarms = tuple(sorted(alarms))
     member.size = 0
     with trio.move_on_after(1.5 * POLL_SECONDS):
         await member.monitor.run()
-    assert alarms - set(member.node.alarms) == {Alarm(member_id, rpc.NOSPACE) for member_id in disarmed}
+    assert alarms - set(member.replica.alarms) == {Alarm(member_id, rpc.NOSPACE) for member_id in disarmed}
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
@@ -76,11 +76,11 @@ async def test_full_leader_compacts_once_to_the_revision_of_the_previous_poll(
     member = Member(is_leader=is_leader, may_compact=may_compact)
     nursery.start_soon(member.monitor.run)
     await trio.sleep(2.5 * POLL_SECONDS)
-    member.node.machine.store.revision = 20
+    member.replica.machine.store.revision = 20
     await trio.sleep(POLL_SECONDS)
-    assert member.node.alarms
+    assert member.replica.alarms
     member.size = 0
     await trio.sleep(3 * POLL_SECONDS)
-    assert not member.node.alarms
+    assert not member.replica.alarms
     assert member.compactions == ([10] if is_leader and may_compact else [])
     assert len(member.world.probe.logged) == 1

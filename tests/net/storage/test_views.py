@@ -13,7 +13,7 @@ from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage.views import OpenViews, ViewRevoked
 from tercet.net.world import BackendView
 
-from tests.support.net.node_bench import RecordingProbe
+from tests.support.net.replica_bench import RecordingProbe
 
 ROWS, VALUE = 100, bytes(2_000)
 QUOTA = 1_000_000

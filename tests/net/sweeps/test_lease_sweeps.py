@@ -232,7 +232,7 @@ def test_block_relies_on_its_lease_only_while_the_cluster_has_it(disturb: Distur
             env.start_client(hold)
             while env.sim.running("client"):
                 if held and held[0].remaining and disturb is not crash_leader:
-                    assert held[0].id in env.cluster.nodes[env.leader].machine.lessor
+                    assert held[0].id in env.cluster.replicas[env.leader].machine.lessor
                 await env.sim.sleep(0.05)
         if env.step.event and disturb is not cancel:
             await env.sim.sleep(2 * TTL)

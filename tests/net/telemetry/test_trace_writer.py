@@ -141,7 +141,7 @@ async def test_a_real_member_records_a_trace_that_replays(world: World, tmp_path
             async with trio.open_nursery() as nursery:
                 running: RunningMember = await nursery.start(run_member, world, config)
                 put = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
-                await running.node.requests.propose_and_wait(Command.PUT, put)
+                await running.replica.requests.propose_and_wait(Command.PUT, put)
                 nursery.cancel_scope.cancel()
     traces = [read_trace(file.read_bytes()) for file in (tmp_path / "member.trace.1", path)]
     for trace in traces:

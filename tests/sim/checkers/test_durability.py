@@ -16,9 +16,9 @@ from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
-from tercet.net.node.loop import RaftLoop
-from tercet.net.node.node import Node
-from tercet.net.node.persist import Persister, WalBatch
+from tercet.net.replica.loop import RaftLoop
+from tercet.net.replica.persist import Persister, WalBatch
+from tercet.net.replica.replica import Replica
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, DiskFile, IoWaker, OnPersisted, PlainIoWaker, World
@@ -69,11 +69,11 @@ def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
             loops[self].inbox.post(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
         return original(self, waker, hard_state, entries, done)
 
-    def init(self: RaftLoop, world: World, node: Node, **parts: Any) -> None:
-        loops[parts["storage"]] = node
-        original_init(self, world, node, **parts)
+    def init(self: RaftLoop, world: World, replica: Replica, **parts: Any) -> None:
+        loops[parts["storage"]] = replica
+        original_init(self, world, replica, **parts)
 
-    loops: dict[Storage, Node] = {}
+    loops: dict[Storage, Replica] = {}
     original, original_init = Storage.start_append, RaftLoop.__init__
     monkeypatch.setattr(Storage, "start_append", start_append)
     monkeypatch.setattr(RaftLoop, "__init__", init)
@@ -101,9 +101,9 @@ def _skip_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _release_log_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def commit(self: Committer, node: Any) -> None:
-        await self._storage.release(node.machine.applied_index)
-        await original(self, node)
+    async def commit(self: Committer, replica: Any) -> None:
+        await self._storage.release(replica.machine.applied_index)
+        await original(self, replica)
 
     original = Committer._commit
     monkeypatch.setattr(Committer, "_commit", commit)
@@ -223,7 +223,7 @@ def test_persisted_index_stays_durable_after_disk_error() -> None:
             await sim.sleep(0.1)
         _, _, error = sim.failures.pop()
         assert all_errors_are(error, (Corruption, OSError))
-        state = cluster.nodes["n1"].state
+        state = cluster.replicas["n1"].state
         disk = DurableMember(sim.host("n1").disk, cluster.config("n1"))
         disk.refresh()
         assert disk.holds(state.persisted_index, state.log.term_at(state.persisted_index)), str(disk)

@@ -61,9 +61,9 @@ def test_slow_disk_does_not_count_against_a_deadline() -> None:
             disk.slow_factor = 20_000_000_000 // disk.sync_latency_ns
 
         disk = member[_Member]._task.context[CURRENT_PROCESS].host.disk
-        node = member[Committer]._node
-        assert node is not None
-        node.on_applied.append(after_apply)
+        replica = member[Committer]._replica
+        assert replica is not None
+        replica.on_applied.append(after_apply)
 
     assert violations_after(slow_down, 6.0) == []
 

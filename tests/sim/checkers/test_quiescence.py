@@ -61,7 +61,7 @@ NOT_PENDING_WORK = {
     "Channel": "_pending _pending_bytes _sending",
     "ConnectionLimiter": "_by_host active",
     "LogRetention": "_tracked",
-    "Node": "has_stopped",
+    "Replica": "has_stopped",
     "Requests": "_proposal_bytes_max",
     "Peer": "_attempt openings reverse_connections reverse_dials unknown was_listening",
     "_Total": "size",
@@ -109,12 +109,12 @@ def test_slow_compaction_is_reported_only_if_it_makes_no_progress() -> None:
                     await client.put(b"%d" % (number // 2), b"value")
                 await client.compact(100)
 
-        simulation.cluster.nodes["n3"].machine.store.pin(1)
+        simulation.cluster.replicas["n3"].machine.store.pin(1)
         await simulation.sim.start("client", overwrite_and_compact).done.wait()
         report = await leftovers(simulation)  # of the first member that has any
         assert report.startswith("no work remains on n3")
         assert "Committer.machine.purging is True" in report
-        assert simulation.cluster.nodes["n1"].machine.purging
+        assert simulation.cluster.replicas["n1"].machine.purging
 
     after_boot(test, compaction_batch_limit=1, compaction_sleep_interval=0.2)
 
@@ -124,7 +124,7 @@ def test_violation_names_the_member_the_counter_and_its_value() -> None:
     async def test(simulation: Simulation) -> None:
         member = components_of(simulation, "n2")
         member[Router]._held_results.size = 17
-        simulation.cluster.nodes["n2"].machine.store.pin(1)
+        simulation.cluster.replicas["n2"].machine.store.pin(1)
         member[Committer]._staging.acquire_nowait()
         assert await leftovers(simulation) == (
             "no work remains on n2: Committer._staging is locked, Router._held_results.size is 17, "
@@ -138,9 +138,9 @@ def test_violation_names_the_member_the_counter_and_its_value() -> None:
 def test_follower_that_stays_in_probe_is_reported() -> None:
     async def test(simulation: Simulation) -> None:
         leader, follower, _ = roles(simulation)
-        follower_id = simulation.cluster.nodes[follower].member_id
+        follower_id = simulation.cluster.replicas[follower].member_id
         simulation.sim.pause(follower)
-        simulation.cluster.nodes[leader].inbox.post(Unreachable(follower_id))
+        simulation.cluster.replicas[leader].inbox.post(Unreachable(follower_id))
         await simulation.sim.sleep(0.1)
         expected = f"followers catch up on {leader}: the state of {follower_id} is PROBE"
         assert await leftovers(simulation, 0.4) == expected

@@ -16,7 +16,7 @@ from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.state_machines import call_machine
-from tercet.net.node.requests import Requests
+from tercet.net.replica.requests import Requests
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import ClientContext, Setup, run_simulation

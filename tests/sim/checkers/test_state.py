@@ -13,7 +13,7 @@ from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.node.apply import Applier
+from tercet.net.replica.apply import Applier
 from tercet.net.server.parts import MemberParts
 from tercet.net.server.services.key_waiters import KeyWaiters
 from tercet.net.server.services.watch_hub import WatchHub
@@ -65,7 +65,7 @@ def test_metric_that_differs_between_members_is_detected(monkeypatch: pytest.Mon
     def samples(parts: MemberParts, config: MemberConfig, build: str) -> list[Sample]:
         return [Sample("etcd_debugging_mvcc_keys_total", float(config.name == "n2"))]
 
-    monkeypatch.setattr("tercet.net.member.node_samples", samples)
+    monkeypatch.setattr("tercet.net.member.replica_samples", samples)
     result, _ = load.run(1, schedule=(), seconds=0.2)
     assert [one.cause() for one in result.violations] == [("divergence", "convergence")]
     assert "etcd_debugging_mvcc_keys_total" in result.violations[0].detail

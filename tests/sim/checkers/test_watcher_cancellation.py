@@ -20,7 +20,7 @@ def test_overdue_watcher_may_be_canceled_until_it_catches_up(
     stream = Mock()
     stream._service.limits = SharedLimits(watch_retention_ms=1000)
     checker = shared_limits.SharedLimitsChecker(Mock())
-    checker._compactions["n1"] = Mock(_node=stream._service.member, seconds_since=AGES.get)
+    checker._compactions["n1"] = Mock(_replica=stream._service.member, seconds_since=AGES.get)
     report = Mock()
     monkeypatch.setattr(checker, "_report", report)
     monkeypatch.setattr(shared_limits, "watch_of", Mock())

@@ -45,7 +45,7 @@ class Members:
         )
         self.sim = self.simulation.sim
         self.cluster = self.simulation.cluster
-        self.nodes = self.cluster.nodes
+        self.replicas = self.cluster.replicas
 
     def run(self, body: Callable[[], Awaitable[None]]) -> None:
         """Run ``body``, which must make a member diverge."""
@@ -75,7 +75,7 @@ class Members:
 
     async def propose(self, kind: Command, request: Any) -> None:
         data = msgspec.msgpack.encode(request) if isinstance(request, Write) else request.SerializeToString()
-        await self.nodes[self.leader].requests.propose_and_wait(kind, data)
+        await self.replicas[self.leader].requests.propose_and_wait(kind, data)
 
     async def write(self) -> None:
         await self.call()
@@ -90,7 +90,7 @@ class Members:
         await self.sim.sleep(3)
 
     def alarms(self) -> list[int]:
-        return corrupt_members(self.nodes[self.leader].machine)
+        return corrupt_members(self.replicas[self.leader].machine)
 
     def mismatches(self) -> set[object]:
         """Return the components that any member has logged as different."""
@@ -122,10 +122,10 @@ def test_divergence_raises_alarm_and_logs_the_component(component: str) -> None:
 
     async def body() -> None:
         assert members.alarms() == []
-        node = members.nodes[members.follower]
-        CHANGES[component](node.machine)
+        replica = members.replicas[members.follower]
+        CHANGES[component](replica.machine)
         await members.sim.sleep(1.5)
-        assert members.alarms() == [node.member_id]
+        assert members.alarms() == [replica.member_id]
         assert component in members.mismatches()
 
     members.run(body)
@@ -139,10 +139,10 @@ def test_default_check_detects_diverged_leader_or_learner(role: str) -> None:
     async def body() -> None:
         if role == "learner":
             await members.add_learner()
-        node = members.nodes["n4" if role == "learner" else members.leader]
-        set_counter(node.machine)
+        replica = members.replicas["n4" if role == "learner" else members.leader]
+        set_counter(replica.machine)
         await members.sim.sleep(ROUND)
-        assert members.alarms() == [node.member_id]
+        assert members.alarms() == [replica.member_id]
         assert members.mismatches() == {"state machine tally"}
 
     members.run(body)
@@ -155,7 +155,7 @@ def test_periodic_check_is_off_if_disabled_or_without_state_machines(options: di
 
     async def main() -> None:
         await members.sim.sleep(4)
-        DIVERGENCES["auth"](members.nodes[members.follower].machine)
+        DIVERGENCES["auth"](members.replicas[members.follower].machine)
         await members.sim.sleep(ROUND)
         assert members.alarms() == []
 
@@ -169,17 +169,17 @@ def test_three_different_states_raise_cluster_alarm_and_reject_writes() -> None:
     async def body() -> None:
         expiring = Write("PUT", "/expiring", 1, "v", ttl=int(ROUND))
         await members.propose(Command.V2_WRITE, expiring)
-        for value, node in enumerate(members.nodes.values()):
-            set_counter(node.machine, value)
+        for value, replica in enumerate(members.replicas.values()):
+            set_counter(replica.machine, value)
         await members.sim.sleep(ROUND)
         assert members.alarms() == [0]
         for write in (members.call, lambda: members.propose(Command.V2_WRITE, expiring)):
             with pytest.raises(RpcError, match=rpc_errors.CORRUPT.message):
                 await write()
-        machine = members.nodes[members.leader].machine
+        machine = members.replicas[members.leader].machine
         before = machine.applied_index
         await members.sim.sleep(2)
-        assert "/expiring" in machine.v2.tree.nodes
+        assert "/expiring" in machine.v2.tree.replicas
         assert machine.applied_index - before < 30  # the leader retries the expiry with a delay
 
     members.run(body)
@@ -206,11 +206,11 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
             await sim.sleep(4)
             await members.write()
         await sim.sleep(1)
-        assert stored_schemas(members.nodes[members.leader].machine.custom.groups)["tally"].version == 2
+        assert stored_schemas(members.replicas[members.leader].machine.custom.groups)["tally"].version == 2
         assert (members.alarms(), members.mismatches(), sim.failures) == ([], set(), [])
-        set_counter(members.nodes[lagging].machine)  # the members were really being compared
+        set_counter(members.replicas[lagging].machine)  # the members were really being compared
         await sim.sleep(1)
-        assert members.alarms() == [members.nodes[lagging].member_id]
+        assert members.alarms() == [members.replicas[lagging].member_id]
 
     members.run(body)
 
@@ -226,8 +226,8 @@ def test_restart_with_diverged_backend_is_detected_early(
 
     async def body() -> None:
         name = members.follower
-        member_id = members.nodes[name].member_id
-        set_counter(members.nodes[name].machine)
+        member_id = members.replicas[name].member_id
+        set_counter(members.replicas[name].machine)
         await members.propose(Command.PUT, rpc.PutRequest(key=b"k"))
         await members.sim.sleep(0.5)
         members.sim.kill(name)
@@ -262,7 +262,7 @@ def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.Mon
     async def body() -> None:
         monkeypatch.setattr(WorkBudget, "run", slowly)
         await members.sim.sleep(ROUND)  # the leader hashes three times in a check
-        set_counter(members.nodes[members.follower].machine)
+        set_counter(members.replicas[members.follower].machine)
         await members.sim.sleep(PAUSE_FACTOR)
         assert members.alarms() == []
         await members.sim.sleep(PAUSE_FACTOR)

@@ -14,7 +14,7 @@ from tercet.core.raft.state import Config
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.net.config.member_config import MemberConfig, SharedLimits
-from tercet.net.node.limits import Limits
+from tercet.net.replica.limits import Limits
 from tercet.net.server.limits import ServerLimits
 from tercet.sim.faults.knobs import (
     ALL_KNOBS,

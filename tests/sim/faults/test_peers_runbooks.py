@@ -12,7 +12,7 @@ from tercet.core import lifecycle
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.membership.auto_promote import AutoPromoter
-from tercet.net.node.incarnation_guard import IncarnationGuard
+from tercet.net.replica.incarnation_guard import IncarnationGuard
 
 
 def found_with_empty_majority(original: Any, own: Any, reports: Any) -> Any:

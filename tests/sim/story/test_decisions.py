@@ -19,7 +19,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.campaign.plan import run_plan, timeline_of
 from tercet.net.client.rpc import open_client
-from tercet.net.node.read_index import ReadIndexQueue
+from tercet.net.replica.read_index import ReadIndexQueue
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.recording.timeline import DecisionEvent, ErrorEvent, Importance, RequestEvent
@@ -164,7 +164,7 @@ def test_load_names_the_objects_that_differ_from_the_saved_state(
             await client.lease_grant(60, lease_id=7)
             await client.put(b"k", b"v", lease=7)
         await sim.sleep(1.5)
-        indexes.append(cluster.nodes["n3"].applied_index)
+        indexes.append(cluster.replicas["n3"].applied_index)
         sim.kill("n3")
         sim.restart("n3")
         await sim.sleep(0.2)

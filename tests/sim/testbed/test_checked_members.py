@@ -15,8 +15,8 @@ import trio
 import tercet
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.net.client.rpc import RpcClient
-from tercet.net.node.loop import RaftLoop
-from tercet.net.node.requests import Requests
+from tercet.net.replica.loop import RaftLoop
+from tercet.net.replica.requests import Requests
 from tercet.sim.testbed.world import SimulatedWorld
 
 BUG_IN_TERCET = "This is a bug in Tercet, not in your test"

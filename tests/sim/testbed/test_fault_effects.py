@@ -81,10 +81,10 @@ def test_leadership_moves_and_a_member_shuts_down(members: int) -> None:
         world.inflict("move-leader", follower)
         await trio.sleep(0.5)
         assert world.leader == follower
-        before = world._cluster.nodes[leader]
+        before = world._cluster.replicas[leader]
         world.inflict("shutdown", leader)
         await trio.sleep(2)
-        assert world._cluster.nodes[leader] is not before
+        assert world._cluster.replicas[leader] is not before
 
     SimulatedWorld(1, members=members).run(test)
 
@@ -126,7 +126,7 @@ def test_embedded_member_with_peers_replaces_itself(kind: str, wal_dir: str | No
         leader = await elected(world)
         await world.host(leader).run(Path("own").touch)
         await trio.sleep(2)
-        old_id = world._cluster.nodes[leader].member_id
+        old_id = world._cluster.replicas[leader].member_id
         world.inflict(kind, leader)
         with pytest.raises(ValueError, match="has no effect"):  # the quorum would be lost
             world.inflict(kind, next(name for name in HOSTS if name != leader))

@@ -376,7 +376,7 @@ class Releases(ClusterMachine):
         cluster.start_one("n1")
         await trio.sleep(4)
         if leader := self.world.leader:
-            cluster.nodes[leader].transfer_leadership(cluster.nodes["n1"].member_id)
+            cluster.replicas[leader].transfer_leadership(cluster.replicas["n1"].member_id)
 
     async def serve_only_keys(self, release: Release) -> None:
         await self.world.deploy(release.load().Store)

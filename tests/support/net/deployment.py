@@ -55,7 +55,7 @@ class Node:
     @property
     def is_running(self) -> bool:
         """Whether it takes part in Raft."""
-        return self.member is not None and self.member.is_running and self.member.node is not None
+        return self.member is not None and self.member.is_running and self.member.replica is not None
 
     def lists(self, other: Node) -> bool:
         return self.peers.get(other.name) == other.host
@@ -288,7 +288,7 @@ class Deployment:
         node.has_exited = True
 
     def raft_node(self, node: Node) -> Any:
-        return self.world._cluster.nodes[node.host]
+        return self.world._cluster.replicas[node.host]
 
     def incarnation_of(self, node: Node) -> int:
         return self.raft_node(node).incarnation.id

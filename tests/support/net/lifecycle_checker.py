@@ -104,9 +104,9 @@ class LifecycleChecker:
             return
         message = str(node.error)
         if SUPERSEDED.search(message):
-            own = node.member.node.incarnation.id  # its data may have moved since then
+            own = node.member.replica.incarnation.id  # its data may have moved since then
             has_successor = any(
-                _successor_id(start) and start.node.incarnation.id != own for start in self.site.starts
+                _successor_id(start) and start.replica.incarnation.id != own for start in self.site.starts
             )
             assert has_successor, f"a stray node has stopped {node.host}: {message}"
             self._superseded.add((node.member.member_id, own))
@@ -165,7 +165,7 @@ class LifecycleChecker:
 
 def _successor_id(start: SimMember) -> int:
     """Return the ID of a member's incarnation if that was recovered or restored, and otherwise 0."""
-    if start.node is None:
+    if start.replica is None:
         return 0
-    incarnation = start.node.incarnation
+    incarnation = start.replica.incarnation
     return incarnation.id if incarnation.ancestors or incarnation.origin else 0

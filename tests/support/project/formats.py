@@ -67,7 +67,7 @@ PARTS = {
     ),
     "peer": Part(
         "peer",
-        """core/mvcc/hashing core/state_hash core/wire/peer net/background/ net/membership/ net/node/
+        """core/mvcc/hashing core/state_hash core/wire/peer net/background/ net/membership/ net/replica/
         net/peers/ net/server/console/ net/server/machines/ net/server/reporter
         net/server/services/cluster.py net/server/services/renewals net/server/services/traffic
         net/statemachine/requests net/storage/defrag_turns""",

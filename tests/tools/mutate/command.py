@@ -33,7 +33,7 @@ SCOPE: Final = (
 TESTS: Final = (
     "tests/core/raft tests/core/wal tests/core/mvcc tests/core/lease tests/core/test_*.py tests/net/storage"
     " tests/net/background tests/net/client/rpc tests/net/client/test_*.py tests/net/server/services"
-    " tests/net/node tests/net/startup tests/net/client/recipes tests/net/sweeps"
+    " tests/net/replica tests/net/startup tests/net/client/recipes tests/net/sweeps"
 )
 _PACKAGES: Final = ("core/", "net/", "sim/", "jepsen_like/", "reports/")
 _RESULTS_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from tercet.net.client.client import attach_member
 from tercet.net.client.leadership import Leadership, LeadershipSource
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 
 from ..base import OpenClient
 from ..client_group import ClientGroup, Follower
@@ -21,29 +21,29 @@ async def following_leadership(group: ClientGroup) -> AsyncIterator[None]:
     """
     feature = group.feature
     endpoint = feature.rng.choice(feature.context.endpoints)
-    node = feature.context.running_node(endpoint)
-    if node is None:
+    replica = feature.context.running_replica(endpoint)
+    if replica is None:
         yield
         return
     db = OpenClient(feature.client)
-    attach_member(db, "", LeadershipSource(node))
+    attach_member(db, "", LeadershipSource(replica))
 
     def check_is_consistent(view: Leadership) -> None:
         feature.check(view.leader is not None or not view.is_leader, f"a leader knows no leader: {view}")
 
     def is_current(view: Leadership) -> bool:
-        if feature.context.running_node(endpoint) is not node:
+        if feature.context.running_replica(endpoint) is not replica:
             return True  # a crash has also ended the embedding program
-        return view == Leadership(node.is_leader, _leader_name(node), node.term)
+        return view == Leadership(replica.is_leader, _leader_name(replica), replica.term)
 
     follower = Follower(group, db.leadership(), check_is_consistent)
     yield
     await follower.until(f"the leadership as {endpoint} sees it", is_current)
 
 
-def _leader_name(node: Node) -> str | None:
-    """Return the name of a node's leader, or its ID in hex if the name is unknown. None without a leader."""
-    leader = node.machine.members.get(node.leader_id)
+def _leader_name(replica: Replica) -> str | None:
+    """Return the name of a replica's leader, or its hex ID if the name is unknown. None without a leader."""
+    leader = replica.machine.members.get(replica.leader_id)
     if leader is not None and leader.name:
         return leader.name
-    return f"{node.leader_id:x}" if node.leader_id else None
+    return f"{replica.leader_id:x}" if replica.leader_id else None

@@ -96,7 +96,7 @@ class _Block:
             await self._store_rows()
         feature.rng.shuffle(steps)
         self.group.start(self._run_node, "leaves", self.leaving.client)
-        if any(map(context.running_node, context.endpoints)):
+        if any(map(context.running_replica, context.endpoints)):
             self.group.start(context.run_embedded, partial(self._run_node, "embedded"), LOGIN)
         async with self._enter("stays", self.staying.client) as work:
             self.follower = Follower(self.group, work.changes(), lambda placement: None)

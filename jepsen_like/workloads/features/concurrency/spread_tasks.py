@@ -146,7 +146,7 @@ class Tasks:
         feature = self._feature
         db = OpenClient(client)
         is_embedded = isinstance(client, LocalClient)
-        member = feature.context.running_node(client.endpoints[0]) if is_embedded else None
+        member = feature.context.running_replica(client.endpoints[0]) if is_embedded else None
         paused_polls = 0
         await self._write_or_cancel(client, run)
         while run.ending is None:

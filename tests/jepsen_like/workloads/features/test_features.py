@@ -52,8 +52,8 @@ from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
-from tercet.net.node.read_index import Done, ReadIndexQueue
-from tercet.net.node.startup_gate import StartupGate
+from tercet.net.replica.read_index import Done, ReadIndexQueue
+from tercet.net.replica.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
 from tercet.net.statemachine import crash_guard, subscriptions, transaction
@@ -387,7 +387,7 @@ def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.Mon
     compact = Compactor.compact
 
     async def compact_all(compactor: Compactor, _: int) -> bool:
-        return await compact(compactor, compactor._node.machine.revision)
+        return await compact(compactor, compactor._replica.machine.revision)
 
     monkeypatch.setattr(Compactor, "compact", compact_all)
     outcomes = (run_workload("auto-compaction", 6.0, seed)[0] for seed in scan(range(3, 13)))

@@ -107,15 +107,15 @@ class Scenario:
         return data
 
     def cut_operator(self, amount: int) -> None:
-        cut(self.sim, "operator", list(self.cluster.nodes), amount)
+        cut(self.sim, "operator", list(self.cluster.replicas), amount)
 
     def reset_operator(self) -> None:
-        for name in self.cluster.nodes:
+        for name in self.cluster.replicas:
             self.sim.network.reset_between(self.sim.host("operator"), self.sim.host(name))
 
     async def lose_response(self, send: Send, meanwhile: Step | None = None) -> TxnResult:
         """Deliver a transaction, but neither its response nor its events."""
-        links = self.sim.network.links(self.cluster.nodes, ["operator"])
+        links = self.sim.network.links(self.cluster.replicas, ["operator"])
         for link in links:
             link.cut += 1
         try:

@@ -52,7 +52,7 @@ def test_responses_match_etcd_recording() -> None:
     different = []
 
     async def main(sim: SimWorld, cluster: Cluster) -> None:
-        while not cluster.nodes["n1"].machine.cluster_version:
+        while not cluster.replicas["n1"].machine.cluster_version:
             await sim.sleep(0.1)
         await sim.sleep(1)  # until the member has published its name
         for number, line in enumerate(RECORDING, 1):

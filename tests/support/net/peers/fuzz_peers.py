@@ -28,7 +28,7 @@ from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, ReceiveLoop, World
 
-from tests.support.net.idle_node import idle_node
+from tests.support.net.idle_replica import idle_replica
 
 __all__ = ["admit_member_1", "fuzz"]
 
@@ -128,7 +128,7 @@ async def _serve(world: World, seed: int, count: int) -> int:
 
     server = PeerServer(
         world,
-        idle_node(world, Identity(CLUSTER, 2)),
+        idle_replica(world, Identity(CLUSTER, 2)),
         admit=admit_member_1,
         deliver=deliver,
         call_handler=_echo,

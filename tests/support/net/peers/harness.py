@@ -14,14 +14,14 @@ from tercet.core.raft.types import Message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.channel import Identity
 from tercet.net.connections.dial import Dialer
-from tercet.net.node.incarnation_guard import Unverified
 from tercet.net.peers.server import PeerServer
 from tercet.net.peers.transport import Peers
 from tercet.net.real.world import real_world
+from tercet.net.replica.incarnation_guard import Unverified
 from tercet.net.world import Connection
 
 from .fuzz_peers import admit_member_1
-from tests.support.net.idle_node import idle_node
+from tests.support.net.idle_replica import idle_replica
 
 CLUSTER = 0xC1
 
@@ -39,7 +39,7 @@ class Harness:
         self.connections: list[Connection] = []
         self.server = PeerServer(
             self.world,
-            idle_node(self.world, Identity(CLUSTER, 2)),
+            idle_replica(self.world, Identity(CLUSTER, 2)),
             admit=admit_member_1,
             deliver=self.deliver,
             call_handler=self.handle_call,
@@ -85,7 +85,7 @@ class Harness:
         return await Dialer(self.world).dial(f"http://{self.address}")
 
     def peers(self, identity: Identity) -> Peers:
-        return Peers(self.world, idle_node(self.world, identity), {2: (f"http://{self.address}",)})
+        return Peers(self.world, idle_replica(self.world, identity), {2: (f"http://{self.address}",)})
 
 
 @asynccontextmanager

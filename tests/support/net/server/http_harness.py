@@ -1,4 +1,4 @@
-"""HTTP/1.1 test helpers: a node, fake services, a raw client, and a server that connects them."""
+"""HTTP/1.1 test helpers: a replica, fake services, a raw client, and a server that connects them."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.call import StreamCall, UnaryCall, UnaryTask
 from tercet.net.connections.channel import Identity
 from tercet.net.connections.handler_errors import Http1Handler
-from tercet.net.node.fitness import Problem
-from tercet.net.node.node import Node
+from tercet.net.replica.fitness import Problem
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Connection, World
 
-from tests.support.net.idle_node import (
+from tests.support.net.idle_replica import (
     Responder,
-    idle_node,
+    idle_replica,
 )
 
-__all__ = ["Client", "Methods", "http_node", "serve_http"]
+__all__ = ["Client", "Methods", "http_replica", "serve_http"]
 
 
-def http_node(
+def http_replica(
     *,
     has_leader: bool = True,
     is_learner: bool = False,
@@ -37,20 +37,20 @@ def http_node(
     problem: Problem | None = None,
     is_paused: bool = False,
     is_cluster_full: bool = False,
-) -> Node:
+) -> Replica:
     """Return one of two members, by default the healthy leader. Its first read gets ``read_error``."""
-    node = idle_node(identity=Identity(0xDEF, 0xABC), is_leader=has_leader)
-    node.term = node.durable_term = 2
-    node.is_learner = is_learner
-    node.fitness.problem = problem
-    node.fitness.is_paused = is_paused
-    node.fitness.is_cluster_full = is_cluster_full
+    replica = idle_replica(identity=Identity(0xDEF, 0xABC), is_leader=has_leader)
+    replica.term = replica.durable_term = 2
+    replica.is_learner = is_learner
+    replica.fitness.problem = problem
+    replica.fitness.is_paused = is_paused
+    replica.fitness.is_cluster_full = is_cluster_full
     started = MemberView(0xABC, "n1", ("http://a:1",), ("http://a:2",))
-    node.machine.members.load([started, MemberView(0xABD, "", ("http://b:1",))], [])
-    node.machine.versions.cluster = "3.4.0"
-    node.machine.alarms = alarms
-    Responder(node).read_errors.append(read_error)
-    return node
+    replica.machine.members.load([started, MemberView(0xABD, "", ("http://b:1",))], [])
+    replica.machine.versions.cluster = "3.4.0"
+    replica.machine.alarms = alarms
+    Responder(replica).read_errors.append(read_error)
+    return replica
 
 
 class Methods:

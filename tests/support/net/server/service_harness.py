@@ -31,8 +31,8 @@ from tercet.net.server.services import Services
 from tercet.net.storage.record_chunks import ChunkCommit
 from tercet.net.world import Backend, BackendView, World
 
-from tests.support.net.idle_node import (
-    idle_node,
+from tests.support.net.idle_replica import (
+    idle_replica,
 )
 
 __all__ = ["FakeCall", "FakeCommitter", "FakeMember", "FakeStream", "FakeValueBackend", "ServiceHarness"]
@@ -60,7 +60,7 @@ class FakeMember:
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.subscribers: list[Callable[[Sequence[Any], int], None]] = []
-        self.fitness = idle_node().fitness
+        self.fitness = idle_replica().fitness
         self.read_error: RpcError | None = None
         self.remote_leader: Callable[[str, bytes], Awaitable[bytes]] | None = None  # a remote leader
         self.proposed: list[int] = []

@@ -46,7 +46,7 @@ async def get(cluster: Cluster, name: str) -> bytes | None:
 
 def member_names(cluster: Cluster, name: str) -> list[str]:
     """Return the members that ``name`` knows."""
-    return sorted(member.name for member in cluster.nodes[name].members())
+    return sorted(member.name for member in cluster.replicas[name].members())
 
 
 def warnings_of(sim: SimWorld, name: str, text: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""A committer on a simulated disk, with a node whose state the test controls."""
+"""A committer on a simulated disk, with a replica whose state the test controls."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tercet.net.world import Backend, World
 from tercet.sim.world.host import Host
 from tercet.sim.world.world import SimWorld
 
-from .entries import ME, TERM, attach_node
-from tests.support.net.idle_node import (
+from .entries import ME, TERM, attach_replica
+from tests.support.net.idle_replica import (
     apply_entry,
     install_machine,
 )
 
 
 class CommitterBench:
-    """A committer and its idle node. Disk operations take about a microsecond."""
+    """A committer and its idle replica. Disk operations take about a microsecond."""
 
     def __init__(
         self, host: Host, world: World, storage: Storage, config: CommitterConfig, nursery: trio.Nursery
@@ -37,25 +37,25 @@ class CommitterBench:
         self.host = host
         self.nursery = nursery
         self.sleep = world.clock.sleep
-        self.node = attach_node(world, self.committer)
-        self._mark_saved = self.node.mark_saved = Mock(wraps=self.node.mark_saved)
+        self.replica = attach_replica(world, self.committer)
+        self._mark_saved = self.replica.mark_saved = Mock(wraps=self.replica.mark_saved)
 
     @property
     def machine(self) -> Machine:
-        return self.node.machine
+        return self.replica.machine
 
     @property
     def saved_indexes(self) -> list[int]:
-        """The index that each commit has reported to the node."""
+        """The index that each commit has reported to the replica."""
         return [call.args[0] for call in self._mark_saved.call_args_list]
 
     async def apply(self, kind: Command, request: Message) -> None:
         entry = Entry(
-            TERM, self.node.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())
+            TERM, self.replica.applied_index + 1, encode_command(kind, 1, 1, request.SerializeToString())
         )
         await self.storage.append(HardState(TERM, 0xA1, 0), (entry,))
-        apply_entry(self.node, entry)
-        for listener in self.node.on_applied:
+        apply_entry(self.replica, entry)
+        for listener in self.replica.on_applied:
             listener()
 
     async def put(self, key: bytes = b"key", size: int = 100) -> None:
@@ -74,7 +74,7 @@ class CommitterBench:
         return staged
 
     async def install(self, staged: Backend) -> None:
-        install_machine(self.node, await self.committer.install(staged, HardState(TERM, 0xA1, 0)))
+        install_machine(self.replica, await self.committer.install(staged, HardState(TERM, 0xA1, 0)))
 
     async def seconds_until(self, condition: Callable[[], object]) -> float:
         """Return the time until ``condition`` holds, rounded to 10 ms."""

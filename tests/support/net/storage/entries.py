@@ -1,4 +1,4 @@
-"""Entries, and a node to apply them, for the tests of the committer."""
+"""Entries, and a replica to apply them, for the tests of the committer."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tercet.core.raft.types import Entry
 from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections import channel
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.net.storage.committer import Committer
 from tercet.net.world import World
 
-from tests.support.net.idle_node import (
-    idle_node,
+from tests.support.net.idle_replica import (
+    idle_replica,
     install_machine,
     set_state,
 )
@@ -43,13 +43,13 @@ def entry(index: int) -> Entry:
     return Entry(TERM, index, encode_command(kind, 0xA1, index, payload))
 
 
-def attach_node(world: World, committer: Committer) -> Node:
-    """Return an idle node with the machine that ``committer`` has loaded, and attach it."""
-    node = idle_node(world, channel.Identity(ME.cluster_id, ME.member_id))
-    install_machine(node, committer.machine)
+def attach_replica(world: World, committer: Committer) -> Replica:
+    """Return an idle replica with the machine that ``committer`` has loaded, and attach it."""
+    replica = idle_replica(world, channel.Identity(ME.cluster_id, ME.member_id))
+    install_machine(replica, committer.machine)
     # The log also has the entries behind the saved state. The committer reads only their terms.
     meta = committer.meta
-    saved = tuple(Entry(TERM, index, b"") for index in range(meta.base_index + 1, node.applied_index + 1))
-    set_state(node, log=log_of(saved, meta.base_index, meta.base_term))
-    committer.attach(node)
-    return node
+    saved = tuple(Entry(TERM, index, b"") for index in range(meta.base_index + 1, replica.applied_index + 1))
+    set_state(replica, log=log_of(saved, meta.base_index, meta.base_term))
+    committer.attach(replica)
+    return replica

@@ -1,12 +1,12 @@
-"""The node: one member's copy of the replicated log and state, as all other components see it.
+"""The replica: one member's copy of the replicated log and state, as all other components see it.
 
 It has no task and performs no I/O, and it depends on no driver. So it is created first, every driver gets it
-as an argument, and a test can create one without a cluster. ``net.node.loop.RaftLoop`` is created last, and
-runs it::
+as an argument, and a test can create one without a cluster. ``net.replica.loop.RaftLoop`` is created last,
+and runs it::
 
     services, timers --> requests --+                       +--> peers, WAL, snapshots
                                     +--> RaftLoop <--> step-+
-    peers, storage ----> inbox -----+                       +--> the node's status, machine and listeners
+    peers, storage ----> inbox -----+                       +--> the replica's status, machine and listeners
 
 Invariant: only the loop changes the status. Listeners run in its task, and must not raise.
 """
@@ -36,7 +36,7 @@ from .removal import Removal
 from .requests import Requests
 
 
-class Node:
+class Replica:
     """One member's status and queues. Not thread-safe: use it from one Trio run only.
 
     Args:
@@ -76,7 +76,7 @@ class Node:
         #: An applied index that includes the latest membership change.
         self.members_index = 0
         self.is_learner = False
-        self.is_displaced = False  # see ``net.node.incarnation_guard``
+        self.is_displaced = False  # see ``net.replica.incarnation_guard``
         self.has_stopped = False
 
         # The listeners.

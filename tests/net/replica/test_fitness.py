@@ -12,7 +12,7 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.net.common.cluster_health import State
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import http_request
-from tercet.net.node.fitness import Problem
+from tercet.net.replica.fitness import Problem
 from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -87,7 +87,7 @@ def test_leader_with_stalled_disk_steps_down_and_later_recovers() -> None:
 @pytest.mark.costly
 def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
-        checks = HealthChecks(cluster.nodes[leader], None)
+        checks = HealthChecks(cluster.replicas[leader], None)
         world = sim.world_for(leader)
         assert await checks.health(world, serializable=False, exclude=()) == ""
         await write_to_a_hung_disk(sim, cluster, leader)
@@ -162,11 +162,11 @@ def test_leader_whose_entries_are_lost_is_replaced_in_one_election(size: int) ->
         followers = followers_of(cluster, leader)
         for link in sim.network.links([leader], followers):
             link.mtu = 1400
-        changes = cluster.nodes[followers[0]].leader_changes
+        changes = cluster.replicas[followers[0]].leader_changes
         assert await count_writes(sim, cluster, followers[0], 10, size=3000) >= 4
-        assert cluster.nodes[followers[0]].leader_changes == changes + 1
+        assert cluster.replicas[followers[0]].leader_changes == changes + 1
         assert stall_warnings(sim, leader) == ["this member is unfit: it cannot replicate its entries"]
-        assert cluster.nodes[leader].fitness.problem is None
+        assert cluster.replicas[leader].fitness.problem is None
 
     with_leader(test, size)
 
@@ -186,11 +186,11 @@ def test_leader_whose_entries_are_lost_stays_if_the_others_are_no_quorum() -> No
 @pytest.mark.costly
 def test_leader_stays_while_a_large_entry_crosses_narrow_links() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
-        term = cluster.nodes[leader].term
+        term = cluster.replicas[leader].term
         for link in sim.network.links(cluster.names, cluster.names):
             link.bytes_per_second = 30_000
         assert await count_writes(sim, cluster, leader, 10, size=180_000) == 2
-        assert cluster.nodes[leader].term == term
+        assert cluster.replicas[leader].term == term
 
     with_leader(test)
 
@@ -200,15 +200,15 @@ def test_leader_stays_while_a_large_entry_crosses_narrow_links() -> None:
 @pytest.mark.parametrize("seconds", [2, 4, 12, 1000])
 def test_leadership_does_not_circle_if_all_disks_are_slow(field: str, seconds: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
-        node = cluster.nodes[leader]
-        term = node.term
-        revision = node.machine.revision
+        replica = cluster.replicas[leader]
+        term = replica.term
+        revision = replica.machine.revision
         for name in cluster.names:
             setattr(sim.host(name).disk, field, seconds * 10**9)
         await count_writes(sim, cluster, leader, 60)
-        assert node.term == term
+        assert replica.term == term
         if seconds < 1000:
-            assert node.machine.revision > revision + 2
+            assert replica.machine.revision > revision + 2
         else:
             health = await cluster.services[leader].health_monitor.health()
             assert health.state in (State.SLOW, State.STALLED)
@@ -219,7 +219,7 @@ def test_leadership_does_not_circle_if_all_disks_are_slow(field: str, seconds: i
 @pytest.mark.costly
 def test_leader_with_a_hung_backend_pauses_and_resumes_when_it_is_needed() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
-        fitness = cluster.nodes[leader].fitness
+        fitness = cluster.replicas[leader].fitness
         sim.host(leader).disk.commit_ns = HUNG_NS
         await count_writes(sim, cluster, followers_of(cluster, leader)[0], 6)
         successor = cluster.leader()

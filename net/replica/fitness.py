@@ -89,7 +89,7 @@ class _Stopwatch:
 
 
 class Fitness:
-    """The fitness of one member. Its node calls ``tick``, ``observe`` and ``adjust``.
+    """The fitness of one member. The Raft loop calls ``tick``, ``observe`` and ``adjust``.
 
     Args:
         state: The state at startup.

@@ -14,9 +14,9 @@ from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.work_budget import SLICE_SECONDS, WorkBudget
-from tercet.net.node import apply
-from tercet.net.node.apply import Applier
-from tercet.net.node.pending import PendingProposals
+from tercet.net.replica import apply
+from tercet.net.replica.apply import Applier
+from tercet.net.replica.pending import PendingProposals
 from tercet.sim.checkers.state_dump import dump
 
 STEPS_PER_CHUNK = 8

@@ -11,7 +11,7 @@ from tercet.core import rpc_errors
 
 from ..connections.handler_errors import status_of
 from ..world import Probe
-from .node import Node
+from .replica import Replica
 
 #: Takes a serialized request, and returns the serialized response or raises ``RpcError``.
 Handler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
@@ -27,14 +27,17 @@ class PeerCalls:
     PENDING_WORK = ("_forwarded",)
 
     def __init__(
-        self, probe: Probe, node: Node, call_member: Callable[[int, str, bytes, float], Awaitable[bytes]]
+        self,
+        probe: Probe,
+        replica: Replica,
+        call_member: Callable[[int, str, bytes, float], Awaitable[bytes]],
     ) -> None:
         self.call_member = call_member
         self._probe = probe
-        self._node = node
+        self._replica = replica
         self._handlers: dict[str, Handler] = {}
         self._forwarded: dict[trio.CancelScope, int] = {}  # the calls of ``forward``, with their receivers
-        node.requests.leader_change.on_replaced.append(self._abandon_former_leaders)
+        replica.requests.leader_change.on_replaced.append(self._abandon_former_leaders)
 
     def register(self, method: str, handler: Handler) -> None:
         """Serve ``method`` with ``handler``."""
@@ -42,12 +45,12 @@ class PeerCalls:
 
     async def call_leader(self, method: str, payload: bytes) -> bytes:
         """Call ``method`` on the leader, which may be this member. Wait for the request timeout."""
-        leader_id = self._node.leader_id
+        leader_id = self._replica.leader_id
         if leader_id == 0:
             raise rpc_errors.NO_LEADER.fresh()
-        if leader_id == self._node.member_id:
+        if leader_id == self._replica.member_id:
             return await self.serve(method, payload)
-        return await self.forward(leader_id, method, payload, self._node.limits.request_timeout)
+        return await self.forward(leader_id, method, payload, self._replica.limits.request_timeout)
 
     async def forward(self, leader_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         """Like ``call_member``, but raise TIMEOUT_LEADER_FAIL as soon as that leader has been replaced."""

@@ -20,12 +20,12 @@ from tercet.core.raft.types import (
 )
 from tercet.core.rpc_errors import NOT_PROPOSED
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.node import Node
+from tercet.net.replica.replica import Replica
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.node_bench import TIMEOUT, Bench, on_bench, put
+from tests.support.net.replica_bench import TIMEOUT, Bench, on_bench, put
 from tests.support.simulated_cluster import in_cluster
 
 LIMIT = 10_000
@@ -50,7 +50,7 @@ def roles(cluster: Cluster) -> tuple[str, str, str]:
 
 def unsaved_log_bytes(cluster: Cluster, name: str) -> int:
     """Return the data in a member's log that its backend lacks."""
-    log = cluster.nodes[name].state.log
+    log = cluster.replicas[name].state.log
     saved_index = cluster.parts[name].committer.meta.index
     return sum(len(entry.data) for entry in log.entries(saved_index + 1, log.last_index))
 
@@ -72,10 +72,10 @@ async def stalled_backend(sim: SimWorld, cluster: Cluster, name: str) -> AsyncIt
         disk.busy_until = sim.engine.now
 
 
-def count_installs(node: Node) -> list[int]:
-    """Return a list that gains an element whenever ``node`` installs a snapshot."""
+def count_installs(replica: Replica) -> list[int]:
+    """Return a list that gains an element whenever ``replica`` installs a snapshot."""
     installs: list[int] = []
-    node.on_installed.append(installs.append)
+    replica.on_installed.append(installs.append)
     return installs
 
 
@@ -84,8 +84,8 @@ def count_installs(node: Node) -> list[int]:
 def test_follower_with_a_stalled_backend_pauses_and_catches_up(retention_bytes: int, snapshots: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, slow, _ = roles(cluster)
-        term = cluster.nodes[leader].term
-        installs = count_installs(cluster.nodes[slow])
+        term = cluster.replicas[leader].term
+        installs = count_installs(cluster.replicas[slow])
         async with stalled_backend(sim, cluster, slow):
             await write(cluster, leader, 6)
             await sim.sleep(0.3)
@@ -93,14 +93,14 @@ def test_follower_with_a_stalled_backend_pauses_and_catches_up(retention_bytes: 
                 await write(cluster, leader, 6)
                 await sim.sleep(0.5)
             assert LIMIT // 2 < unsaved_log_bytes(cluster, slow) < BOUND
-            assert cluster.nodes[slow].fitness.is_paused
-            log = cluster.nodes[leader].state.log
+            assert cluster.replicas[slow].fitness.is_paused
+            log = cluster.replicas[leader].state.log
             assert (log.last_index - log.base_index) * VALUE < retention_bytes
             assert not cluster.parts[leader].committer._retention._tracked  # no snapshot is sent yet
         await sim.sleep(4)
-        assert cluster.nodes[slow].applied_index == cluster.nodes[leader].applied_index
+        assert cluster.replicas[slow].applied_index == cluster.replicas[leader].applied_index
         assert len(installs) == snapshots
-        assert cluster.nodes[slow].term == term
+        assert cluster.replicas[slow].term == term
 
     with override_knobs({"commit.pause_retention_bytes": retention_bytes}):
         in_cluster(test, snapshot_count=5, snapshot_catchup_entries=3, limits={"max_append_bytes": VALUE})
@@ -154,11 +154,11 @@ def test_follower_stops_applying_puts_that_copy_a_value() -> None:
         copy = rpc.PutRequest(key=b"key0", ignore_value=True).SerializeToString()
         async with stalled_backend(sim, cluster, slow):
             for _ in range(20):  # in one AppendEntries
-                cluster.nodes[leader].requests.propose(Command.PUT, copy, lambda _: None)
+                cluster.replicas[leader].requests.propose(Command.PUT, copy, lambda _: None)
             await sim.sleep(1)
-            assert cluster.nodes[slow].machine.counters.unsaved_kept_bytes == LIMIT
+            assert cluster.replicas[slow].machine.counters.unsaved_kept_bytes == LIMIT
         await sim.sleep(12)
-        assert cluster.nodes[slow].applied_index == cluster.nodes[leader].applied_index
+        assert cluster.replicas[slow].applied_index == cluster.replicas[leader].applied_index
 
     in_cluster(test)
 
@@ -175,7 +175,7 @@ def append(term: int, previous: tuple[int, int], commit_index: int = 0, size: in
 
 async def is_paused(bench: Bench) -> bool:
     """Return what the member reports in response to a heartbeat."""
-    bench.receive(HeartbeatRequest(sender=2, to=1, term=bench.node.term, leader_commit=0))
+    bench.receive(HeartbeatRequest(sender=2, to=1, term=bench.replica.term, leader_commit=0))
     await bench.settle()
     (reply,) = bench.sent.take(HeartbeatReply)
     return bool(reply.is_paused)
@@ -187,7 +187,7 @@ def test_follower_with_a_stalled_wal_pauses() -> None:
         for index in range(20):
             bench.receive(append(1, (index, min(index, 1))))
             await bench.settle()
-        assert bench.node.state.log.last_index == 5
+        assert bench.replica.state.log.last_index == 5
         assert await is_paused(bench)
         bench.storage.gate.set()
         await bench.settle()
@@ -205,8 +205,8 @@ def test_uncommitted_entries_do_not_keep_out_the_entry_of_a_new_leader(previous:
         bench.receive(append(2, previous, size=0))
         await bench.settle()
         assert bench.sent.take(AppendReply)[-1].match_index == previous[0] + 1
-        assert bench.node.state.log.last_term == 2
-        assert (bench.node.backlog.size_bytes > LIMIT) == (previous == (1, 1))
+        assert bench.replica.state.log.last_term == 2
+        assert (bench.replica.backlog.size_bytes > LIMIT) == (previous == (1, 1))
 
     on_bench(test, members=3)
 
@@ -229,12 +229,12 @@ def test_leader_without_acknowledgments_bounds_its_log_and_the_forwarded_proposa
             data = encode_command(Command.PUT, 2, sequence, put(b"key", bytes(VALUE)))
             bench.receive(ProposeRequest(sender=2, to=1, term=1, entries=(data,)))
             await bench.settle()
-        assert bench.node.state.log.last_index == 1 + 5
+        assert bench.replica.state.log.last_index == 1 + 5
         bench.acknowledge(6)
         await bench.settle()
-        bench.node.mark_saved(6)
+        bench.replica.mark_saved(6)
         await bench.settle()
-        assert bench.node.state.log.last_index == 1 + 5 + 3  # the others were dropped
+        assert bench.replica.state.log.last_index == 1 + 5 + 3  # the others were dropped
 
     with override_knobs({"propose.forwarded_bytes_max": 3 * VALUE}):
         on_bench(test, members=3)

@@ -1,4 +1,4 @@
-"""The node's counters as metrics under etcd's names, collected at scrape time."""
+"""The replica's counters as metrics under etcd's names, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -14,28 +14,30 @@ from ..telemetry.metric_names import TTL_SECONDS
 from ..telemetry.metrics import HistogramSample, Sample
 
 
-def node_samples(parts: MemberParts, config: MemberConfig, build: str) -> Iterator[Sample | HistogramSample]:
+def replica_samples(
+    parts: MemberParts, config: MemberConfig, build: str
+) -> Iterator[Sample | HistogramSample]:
     """Yield the current metrics of a member."""
-    node = parts.node
-    machine = node.machine
+    replica = parts.replica
+    machine = replica.machine
     yield from _identity_samples(parts, config, build)
     yield from _raft_samples(parts)
     yield from _store_samples(parts)
     yield from _operation_samples(parts)
     yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
-    yield Sample("etcd_server_slow_read_indexes_total", float(node.requests.reads.overdue_rounds))
-    yield Sample("etcd_server_read_indexes_failed_total", float(node.requests.reads.timed_out_reads))
+    yield Sample("etcd_server_slow_read_indexes_total", float(replica.requests.reads.overdue_rounds))
+    yield Sample("etcd_server_read_indexes_failed_total", float(replica.requests.reads.timed_out_reads))
     yield Sample("etcd_server_quota_backend_bytes", float(config.quota_backend_bytes or DEFAULT_QUOTA_BYTES))
 
 
 def _identity_samples(parts: MemberParts, config: MemberConfig, build: str) -> Iterator[Sample]:
     """Yield the member's role, its ID, its peers and its versions."""
-    node = parts.node
-    machine = node.machine
-    yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
-    yield Sample("etcd_server_is_leader", float(node.is_leader))
-    yield Sample("etcd_server_is_learner", float(node.is_learner))
-    yield Sample("etcd_server_id", 1.0, (("server_id", f"{node.member_id:x}"),))
+    replica = parts.replica
+    machine = replica.machine
+    yield Sample("etcd_server_has_leader", float(bool(replica.leader_id)))
+    yield Sample("etcd_server_is_leader", float(replica.is_leader))
+    yield Sample("etcd_server_is_learner", float(replica.is_learner))
+    yield Sample("etcd_server_id", 1.0, (("server_id", f"{replica.member_id:x}"),))
     yield Sample("etcd_server_version", 1.0, (("server_version", config.reported_version),))
     if machine.cluster_version:
         version = machine.cluster_version.rpartition(".")[0]
@@ -43,8 +45,8 @@ def _identity_samples(parts: MemberParts, config: MemberConfig, build: str) -> I
     yield Sample("tercet_version", 1.0, (("version", build),))
     for gate, stage, enabled in config.feature_gates:
         yield Sample("etcd_server_feature_enabled", float(enabled), (("name", gate), ("stage", stage)))
-    for member in node.members():
-        peer_labels = (("Local", f"{node.member_id:x}"), ("Remote", f"{member.id:x}"))
+    for member in replica.members():
+        peer_labels = (("Local", f"{replica.member_id:x}"), ("Remote", f"{member.id:x}"))
         yield Sample("etcd_network_known_peers", 1.0, peer_labels)
     yield Sample("tercet_apply_version", float(machine.apply_version.active))
     yield Sample("tercet_apply_version_supported_min", float(SUPPORTED[0]))
@@ -54,25 +56,25 @@ def _identity_samples(parts: MemberParts, config: MemberConfig, build: str) -> I
 
 def _raft_samples(parts: MemberParts) -> Iterator[Sample]:
     """Yield the counts of proposals and of leader changes."""
-    node = parts.node
-    yield Sample("etcd_server_proposals_committed_total", float(node.commit_index))
-    yield Sample("etcd_server_proposals_applied_total", float(node.applied_index))
-    yield Sample("etcd_server_proposals_pending", float(node.requests.pending_proposals))
-    yield Sample("etcd_server_proposals_failed_total", float(node.requests.failed_proposals))
-    yield Sample("etcd_server_leader_changes_seen_total", float(node.leader_changes))
+    replica = parts.replica
+    yield Sample("etcd_server_proposals_committed_total", float(replica.commit_index))
+    yield Sample("etcd_server_proposals_applied_total", float(replica.applied_index))
+    yield Sample("etcd_server_proposals_pending", float(replica.requests.pending_proposals))
+    yield Sample("etcd_server_proposals_failed_total", float(replica.requests.failed_proposals))
+    yield Sample("etcd_server_leader_changes_seen_total", float(replica.leader_changes))
 
 
 def _store_samples(parts: MemberParts) -> Iterator[Sample]:
     """Yield the store's revisions and keys, the alarms, and the size of the backend."""
-    node = parts.node
-    machine = node.machine
+    replica = parts.replica
+    machine = replica.machine
     yield Sample("etcd_debugging_mvcc_current_revision", float(machine.revision))
     yield Sample("etcd_debugging_mvcc_compact_revision", float(max(0, machine.store.compacted)))
     yield Sample("etcd_debugging_mvcc_keys_total", float(machine.store.live_count()))
     for alarm in machine.alarms:
         labels = (("alarm_type", alarm.name), ("server_id", f"{alarm.member:x}"))
         yield Sample("etcd_debugging_server_alarms", 1.0, labels)
-        if alarm.member == node.member_id:
+        if alarm.member == replica.member_id:
             yield Sample("tercet_alarm_raised", 1.0, (("alarm", alarm.name),))
     size, in_use = map(float, parts.database_size())
     yield Sample("etcd_mvcc_db_total_size_in_bytes", size)
@@ -83,7 +85,7 @@ def _store_samples(parts: MemberParts) -> Iterator[Sample]:
 
 def _operation_samples(parts: MemberParts) -> Iterator[Sample | HistogramSample]:
     """Yield the counts of the operations on keys and leases."""
-    counters = parts.node.machine.counters
+    counters = parts.replica.machine.counters
     for name, count in (
         ("put", counters.puts),
         ("delete", counters.deletes),

@@ -115,7 +115,7 @@ class Persister:
             self._needs_segment.set()
 
     async def run(self) -> None:
-        """Write the batches that need a new segment, until cancelled. Disk errors must stop the node."""
+        """Write the batches that need a new segment, until cancelled. Disk errors must stop the member."""
         while True:
             await self._needs_segment.wait()
             self._needs_segment = trio.Event()

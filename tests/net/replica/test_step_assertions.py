@@ -1,4 +1,4 @@
-"""A node stops when a step of its core breaks an invariant."""
+"""A replica stops when a step of its core breaks an invariant."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tercet.core.raft.state import Transition
 from tercet.core.raft.types import Tick
 from tercet.net.world import World
 
-from tests.support.net.node_bench import Bench
+from tests.support.net.replica_bench import Bench
 from tests.support.simulated_host import run_in_world
 
 
@@ -26,8 +26,8 @@ def test_step_that_breaks_an_invariant_raises(
 ) -> None:
     async def test(world: World) -> None:
         bench = Bench(world, members=3)
-        node = bench.node
-        node.state = replace(node.state, current_term=2, voted_for=2, commit_index=3, applied_index=2)
+        replica = bench.replica
+        replica.state = replace(replica.state, current_term=2, voted_for=2, commit_index=3, applied_index=2)
         monkeypatch.setattr(
             raft, "step", lambda state, _: Transition(replace(state, **change), raft.NO_EFFECTS)
         )

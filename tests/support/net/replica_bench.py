@@ -1,4 +1,4 @@
-"""Test harness for a single node in a simulated world, with a fake disk, peers and clock."""
+"""Test harness for a single replica in a simulated world, with a fake disk, peers and clock."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.warning_limiter import WarningLimiter
-from tercet.net.node.limits import Limits
-from tercet.net.node.loop import RaftLoop
-from tercet.net.node.node import Node
+from tercet.net.replica.limits import Limits
+from tercet.net.replica.loop import RaftLoop
+from tercet.net.replica.replica import Replica
 from tercet.net.world import Clock, IoWaker, World
 
 from tests.support.simulated_host import run_in_world
@@ -83,7 +83,7 @@ class FakeOutbox:
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
-        self.cut = False  # if set, sends fail and the node is notified
+        self.cut = False  # if set, sends fail and the replica is notified
 
     def send(self, messages: list[Message]) -> list[Message]:
         if self.cut:
@@ -135,7 +135,7 @@ class JumpingClock:
 
 
 class Bench:
-    """One node with its fake environment."""
+    """One replica with its fake environment."""
 
     def __init__(
         self, world: World, members: int = 1, *, max_request_bytes: int = 1000, lease: int = 0
@@ -147,7 +147,7 @@ class Bench:
         self.sent = FakeOutbox()
         ids = tuple(range(1, members + 1))
         config = raft.Config(node_id=1, voters=ids, election_ticks=10, read_only_lease=bool(lease))
-        self.node = Node(
+        self.replica = Replica(
             world,
             cluster_id=9,
             state=raft.restart(config, HardState(), ()),
@@ -156,36 +156,41 @@ class Bench:
             claim=Claim(Incarnation(id=1), is_committed=True),
             start_count=3,
         )
-        self.node.links.connected_at = dict.fromkeys(ids[1:], float("-inf"))
+        self.replica.links.connected_at = dict.fromkeys(ids[1:], float("-inf"))
         snapshots = cast("Any", None)  # no test sends or receives one
         self.loop = RaftLoop(
-            world, self.node, storage=self.storage, outbox=self.sent, snapshots=snapshots, flush=lambda: None
+            world,
+            self.replica,
+            storage=self.storage,
+            outbox=self.sent,
+            snapshots=snapshots,
+            flush=lambda: None,
         )
         self.outcomes: list[ApplyResult | RpcError] = []
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
-        self.node.requests.propose(Command.PUT, put(key, value), self.outcomes.append)
+        self.replica.requests.propose(Command.PUT, put(key, value), self.outcomes.append)
 
     async def settle(self) -> None:
         """Run all tasks that are ready."""
         await self.world.clock.sleep(0.001)
 
     async def lead(self) -> None:
-        """Make this node the leader of a 3-member cluster in term 1, with its first entry committed."""
+        """Make this replica the leader of a 3-member cluster in term 1, with its first entry committed."""
         while not self.sent.take(VoteRequest):
             await self.world.clock.sleep(0.1)
         for pre_vote in (True, False):
             self.receive(VoteReply(sender=2, to=1, term=1, vote_granted=True, pre_vote=pre_vote))
             await self.settle()
-        assert self.node.is_leader
+        assert self.replica.is_leader
         self.acknowledge(1)
         await self.settle()
 
     def receive(self, *messages: Message) -> None:
-        self.node.inbox.deliver(messages)
+        self.replica.inbox.deliver(messages)
 
     def acknowledge(self, index: int) -> None:
-        self.receive(AppendReply(sender=2, to=1, term=self.node.term, success=True, match_index=index))
+        self.receive(AppendReply(sender=2, to=1, term=self.replica.term, success=True, match_index=index))
 
 
 def put(key: bytes, value: bytes = b"v") -> bytes:
@@ -193,7 +198,7 @@ def put(key: bytes, value: bytes = b"v") -> bytes:
 
 
 def on_bench(test: Callable[[Bench], Awaitable[None]], members: int = 1, **options: int) -> None:
-    """Run a test against a running node in simulated time."""
+    """Run a test against a running replica in simulated time."""
 
     async def main(world: World) -> None:
         bench = Bench(world, members, **options)

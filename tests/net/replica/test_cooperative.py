@@ -11,7 +11,7 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.hashing import hash_history
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.cooperative import restarting
+from tercet.net.replica.cooperative import restarting
 from tercet.net.world import World
 from tercet.sim.faults.knobs import override_knobs
 

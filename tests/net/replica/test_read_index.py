@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tercet.core import rpc_errors
 from tercet.core.raft.types import ReadState
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.read_index import ROUNDS_IN_FLIGHT, ReadIndexQueue
+from tercet.net.replica.read_index import ROUNDS_IN_FLIGHT, ReadIndexQueue
 
 FIRST_CONTEXT = 100
 RETRY_SECONDS = 0.5

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tercet.core.rpc_errors import NOT_PROPOSED, STOPPED, TIMEOUT
-from tercet.net.node.pending import PendingProposals
+from tercet.net.replica.pending import PendingProposals
 
 
 def test_each_proposal_gets_only_its_first_result_and_releases_its_bytes() -> None:

@@ -1,4 +1,4 @@
-"""The resource limits of one node."""
+"""The resource limits of one replica."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tercet.core.rpc_errors import RpcError
 
 @dataclass(slots=True, kw_only=True)
 class Limits:
-    """Resource limits of one node, in bytes, counts and seconds."""
+    """Resource limits of one replica, in bytes, counts and seconds."""
 
     max_request_bytes: int
     request_timeout: float

@@ -1,9 +1,9 @@
 """A member's proposals and reads, from their admission to their result or their timeout.
 
 Services call the first group of methods from any task of the member's Trio run. The results go to callbacks,
-which run in the loop's task and must not raise. A task waits for one with ``net.node.future``.
+which run in the loop's task and must not raise. A task waits for one with ``net.replica.future``.
 
-This class reads the status of its node, and never changes it.
+This class reads the status of its replica, and never changes it.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _SEQUENCE_BITS: Final = 40
 _REJECT_ALL: Final = -1
 
 
-class _Node(Protocol):
-    """The part of ``net.node.node.Node`` that its requests read."""
+class _Replica(Protocol):
+    """The part of ``net.replica.replica.Replica`` that its requests read."""
 
     member_id: int
     limits: Limits
@@ -69,18 +69,18 @@ class Requests:
 
     COMPONENTS = ("pending", "queue", "reads", "leader_change")
 
-    def __init__(self, clock: Clock, node: _Node, start_count: int) -> None:
-        limits = node.limits
-        config = node.state.config
+    def __init__(self, clock: Clock, replica: _Replica, start_count: int) -> None:
+        limits = replica.limits
+        config = replica.state.config
         self._clock = clock
-        self._node = node
+        self._replica = replica
         self._limits = limits
-        self._waker = node.inbox.waker
+        self._waker = replica.inbox.waker
         first_request_id = start_count << _SEQUENCE_BITS
         #: The proposals of this member's earlier processes have lower sequence numbers.
         self.first_sequence = first_request_id + 1
         self.pending = PendingProposals(first_request_id)
-        self.queue = ProposalQueue(node.member_id, self.pending, limits.propose_bytes, limits.peer_timeout)
+        self.queue = ProposalQueue(replica.member_id, self.pending, limits.propose_bytes, limits.peer_timeout)
         election_seconds = config.election_ticks * (config.tick_ms / 1000)
         self.reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
         #: Ends the requests that a former leader has left without a response.
@@ -129,7 +129,7 @@ class Requests:
         size = len(payload)
         pending = self.pending
         if kind in INTRODUCED_IN:  # a newer command, which the cluster's apply version may lack
-            error = self._node.machine.apply_version.rejection(kind)
+            error = self._replica.machine.apply_version.rejection(kind)
             if error:
                 done(error)
                 return
@@ -146,7 +146,7 @@ class Requests:
         sequence = pending.add(done, deadline, size, client)
         if self.observer is not None:
             self.observer.on_proposed(sequence, origin)
-        self.queue.entries.append(HEADER.pack(kind, self._node.member_id, sequence) + payload)
+        self.queue.entries.append(HEADER.pack(kind, self._replica.member_id, sequence) + payload)
         if self._waker.task is not None:
             self._waker.wake()
 
@@ -161,19 +161,22 @@ class Requests:
         # ``_proposal_bytes_max`` rejects a proposal for these reasons too, and no client is exempt from them.
         if self._rejection(size) != rpc_errors.TOO_MANY_REQUESTS:
             return False
-        return self._node.state.commit_index <= self._node.applier.applied_index + 2 * self._limits.apply_gap
+        return (
+            self._replica.state.commit_index
+            <= self._replica.applier.applied_index + 2 * self._limits.apply_gap
+        )
 
     def _rejection(self, size: int) -> RpcError:
         """Return the error with which to reject a proposal of ``size`` bytes."""
         if size > self._limits.max_request_bytes:
             return rpc_errors.REQUEST_TOO_LARGE
-        if self._node.has_stopped:
+        if self._replica.has_stopped:
             return rpc_errors.STOPPED
-        if self._node.is_displaced:
+        if self._replica.is_displaced:
             return rpc_errors.DISPLACED
-        if self._node.is_learner:
+        if self._replica.is_learner:
             return self._limits.learner_error
-        return rpc_errors.PAUSED if self._node.fitness.rejects_requests else rpc_errors.TOO_MANY_REQUESTS
+        return rpc_errors.PAUSED if self._replica.fitness.rejects_requests else rpc_errors.TOO_MANY_REQUESTS
 
     def propose_change(
         self,
@@ -203,12 +206,12 @@ class Requests:
         sequence = self.pending.add(done, deadline, size)
         if self.observer is not None:
             self.observer.on_proposed(sequence, origin)
-        return HEADER.pack(kind, self._node.member_id, sequence)
+        return HEADER.pack(kind, self._replica.member_id, sequence)
 
     def propose_internal(self, kind: int, payload: bytes, done: Done) -> None:
         """Like ``propose``, without the limits on client requests. Also allowed on a learner."""
-        node = self._node
-        error = rpc_errors.STOPPED if node.has_stopped else node.machine.apply_version.rejection(kind)
+        replica = self._replica
+        error = rpc_errors.STOPPED if replica.has_stopped else replica.machine.apply_version.rejection(kind)
         if error:
             done(error)
             return
@@ -227,8 +230,8 @@ class Requests:
 
     def read_index(self, done: ReadDone, deadline: float | None = None) -> None:
         """Call ``done(None)`` once all previously committed entries are applied, or ``done(error)``."""
-        if self._node.has_stopped or self._node.is_displaced:
-            done(rpc_errors.STOPPED if self._node.has_stopped else rpc_errors.DISPLACED)
+        if self._replica.has_stopped or self._replica.is_displaced:
+            done(rpc_errors.STOPPED if self._replica.has_stopped else rpc_errors.DISPLACED)
             return
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
@@ -238,16 +241,16 @@ class Requests:
 
     def when_applied(self, index: int, done: ReadDone) -> None:
         """Call ``done(None)`` once the committed entry at ``index`` is applied, or ``done(RpcUnknown)``."""
-        if index <= self._node.applier.applied_index:
+        if index <= self._replica.applier.applied_index:
             done(None)
-        elif self._node.has_stopped:
+        elif self._replica.has_stopped:
             done(rpc_errors.STOPPED)
         else:
             self.reads.enqueue_confirmed(index, done, self._default_deadline)
 
     def confirm_leadership(self, done: ReadDone) -> None:
         """Like ``read_index``, but do not wait for the committed entries to be applied."""
-        if self._node.has_stopped:
+        if self._replica.has_stopped:
             done(rpc_errors.STOPPED)
             return
         self.reads.enqueue_confirmation(done, self._default_deadline)
@@ -257,21 +260,23 @@ class Requests:
 
     def update_admission(self) -> None:
         """Decide whether to accept proposals until the end of the next iteration."""
-        node = self._node
+        replica = self._replica
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         is_behind = self._apply_lag.update(
-            node.state.commit_index, node.applier.applied_index, self._limits.apply_gap, self.now
+            replica.state.commit_index, replica.applier.applied_index, self._limits.apply_gap, self.now
         )
-        rejects_proposals = is_behind or node.is_learner or node.is_displaced or node.fitness.rejects_requests
+        rejects_proposals = (
+            is_behind or replica.is_learner or replica.is_displaced or replica.fitness.rejects_requests
+        )
         self._proposal_bytes_max = _REJECT_ALL if rejects_proposals else self._limits.max_request_bytes
 
     def settle(self) -> None:
         """Release the reads that are safe now, and fail the requests that can no longer succeed."""
-        node = self._node
+        replica = self._replica
         if self.leader_change.is_in_progress:
-            self.failed_proposals += self.leader_change.advance(node.state, self.now)
-        self.reads.release(node.applier.applied_index)
-        if node.fitness.rejects_requests:
+            self.failed_proposals += self.leader_change.advance(replica.state, self.now)
+        self.reads.release(replica.applier.applied_index)
+        if replica.fitness.rejects_requests:
             self.reads.fail_confirmed(rpc_errors.PAUSED_READ)
 
     def on_leader_changed(self, *, is_replaced: bool) -> None:
@@ -309,7 +314,7 @@ class Requests:
         if self.pending or self.reads.pending_count:
             timeout_error = self._timeout_error(began=now - self._limits.request_timeout)
         proposals = self.queue
-        if proposals.entries and not self._node.may_propose():
+        if proposals.entries and not self._replica.may_propose():
             # Proposals that are still queued are in no log, so their clients learn that they have failed.
             # The outcome of all other proposals that time out is unknown.
             self.failed_proposals += self.pending.expire(
@@ -323,7 +328,7 @@ class Requests:
         """Return etcd's timeout error for a request that started at ``began``."""
         if self._leader_replaced_at > began:
             return rpc_errors.TIMEOUT_LEADER_FAIL
-        if self._node.leader_id and not self._has_been_connected_since(began):
+        if self._replica.leader_id and not self._has_been_connected_since(began):
             return rpc_errors.TIMEOUT_CONNECTION_LOST
         return rpc_errors.TIMEOUT
 
@@ -331,12 +336,12 @@ class Requests:
         """Return whether the leader (on a leader: a quorum) has been connected since ``moment``."""
 
         def is_connected(member_id: int) -> bool:
-            since = self._node.connected_since(member_id)
-            return member_id == self._node.member_id or (since is not None and since <= moment)
+            since = self._replica.connected_since(member_id)
+            return member_id == self._replica.member_id or (since is not None and since <= moment)
 
-        if self._node.role != Role.LEADER:
-            return is_connected(self._node.leader_id)
-        configuration = self._node.state.configuration
+        if self._replica.role != Role.LEADER:
+            return is_connected(self._replica.leader_id)
+        configuration = self._replica.state.configuration
         connected = [is_connected(member_id) for member_id in configuration.members]
         return bool(reached(configuration, connected))  # the value that a quorum has reached
 
@@ -345,7 +350,7 @@ class Requests:
         # ``now`` advances whenever the loop checks for timeouts.
         report.wait(Wait(self.pending, "requests are not checked for timeouts", self.now))
         self.pending.report_proposals(report, self.now)
-        self.reads.report_waits(report, self.now, has_leader=bool(self._node.leader_id))
+        self.reads.report_waits(report, self.now, has_leader=bool(self._replica.leader_id))
         # A learner always rejects all proposals, and a voter only while it lags.
-        if report.expects_idle and self._proposal_bytes_max < 0 and not self._node.is_learner:
+        if report.expects_idle and self._proposal_bytes_max < 0 and not self._replica.is_learner:
             report.leftover(self, "Requests._proposal_bytes_max", self._proposal_bytes_max)

@@ -9,8 +9,8 @@ responds, and flushes each client connection once. Under load, one frame, fsync 
 The loop never waits for the disk. The core receives ``Persisted`` only after fsync has returned, and it hands
 out an entry to apply only once the entry is both committed and durable on this member.
 
-A member that cannot save its entries fast enough accepts no further ones (``net.node.backlog``). Neither
-does one that is unfit while the others can do without it (``net.node.fitness``).
+A member that cannot save its entries fast enough accepts no further ones (``net.replica.backlog``). Neither
+does one that is unfit while the others can do without it (``net.replica.fitness``).
 
 An unexpected exception ends ``run`` and stops the member. Missed ticks (a paused process) are dropped, except
 on a leader that serves lease reads.
@@ -57,9 +57,9 @@ from .commit_notify import CommitNotifier
 from .fitness import NEAR_FULL_BYTES
 from .incarnation_guard import Unverified
 from .interfaces import Outbox, Snapshots
-from .node import Node
 from .persist import LogStorage, Persister, SnapshotInstaller, WalBatch
-from .warnings import NodeWarnings
+from .replica import Replica
+from .warnings import ReplicaWarnings
 
 #: Tolerance for floating-point error, in ticks.
 ROUNDING: Final = 1e-6
@@ -68,7 +68,7 @@ _HEARTBEATS: Final = frozenset({HeartbeatRequest, HeartbeatReply})
 
 
 class RaftLoop:
-    """Runs one node. Only the member knows this object; all other components use the ``Node``.
+    """Runs one replica. Only the member knows this object; all other components use the ``Replica``.
 
     Args:
         storage: The WAL.
@@ -86,7 +86,7 @@ class RaftLoop:
     def __init__(
         self,
         world: World,
-        node: Node,
+        replica: Replica,
         *,
         storage: LogStorage,
         outbox: Outbox,
@@ -95,19 +95,19 @@ class RaftLoop:
     ) -> None:
         """Create the loop. It starts no task and no I/O before ``run``."""
         self._world = world
-        self._node = node
-        self._requests = node.requests
-        self._inbox = node.inbox
-        self._waker = node.inbox.waker
+        self._replica = replica
+        self._requests = replica.requests
+        self._inbox = replica.inbox
+        self._waker = replica.inbox.waker
         self._outbox = outbox
         self._snapshots = snapshots
         self._flush_responses = flush
         self._persister = Persister(storage, self._waker, self._on_durable)
         self._installer = SnapshotInstaller(world.clock, self._persister)
         self._commit_notifier = CommitNotifier()
-        self._warnings = NodeWarnings(world)
-        self._tick_seconds = node.state.config.tick_ms / 1000
-        self._serves_lease_reads = node.state.config.read_only_lease  # while it is the leader
+        self._warnings = ReplicaWarnings(world)
+        self._tick_seconds = replica.state.config.tick_ms / 1000
+        self._serves_lease_reads = replica.state.config.read_only_lease  # while it is the leader
 
         # Carried from one iteration to the next.
         self._ticked_until = world.clock.monotonic()  # time accounted for by ticks (a lower bound)
@@ -129,10 +129,10 @@ class RaftLoop:
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Run until cancelled. Errors from the disk, core or state machine propagate."""
-        node = self._node
+        replica = self._replica
         record_step = self._world.probe.step
         if record_step is not None:  # a trace starts with the initial state
-            record_step(None, raft.NO_EFFECTS, node.state)
+            record_step(None, raft.NO_EFFECTS, replica.state)
         self._on_members_changed()
         # The first step hands out the committed entries of the recovered log, which starts their replay.
         self._step(Tick())
@@ -143,9 +143,9 @@ class RaftLoop:
                 nursery.start_soon(self._installer.run, self._install)
                 await self._waker.run(self._loop)
         finally:
-            node.has_stopped = True
+            replica.has_stopped = True
             self._requests.stop()
-            for listener in node.on_stopped:
+            for listener in replica.on_stopped:
                 listener()
             self._flush_responses()
 
@@ -169,24 +169,24 @@ class RaftLoop:
 
     def _is_idle(self) -> bool:
         """Return whether an iteration would do nothing. Proposals and reads may be waiting for a leader."""
-        node = self._node
+        replica = self._replica
         requests = self._requests
         return not (
             self._inbox.messages
             or self._durable_batches
             or self._tick_due
             or self._inbox.events
-            or (requests.queue.ready and node.may_propose())
-            or (requests.reads.should_start_round and node.leader_id)
-            or node.applier.has_work
+            or (requests.queue.ready and replica.may_propose())
+            or (requests.reads.should_start_round and replica.leader_id)
+            or replica.applier.has_work
             or self._commit_notifier
         )
 
     def _iterate(self) -> None:
         """Step the core with all queued input, and then execute the effects of those steps together."""
-        node = self._node
+        replica = self._replica
         requests = self._requests
-        if self._serves_lease_reads and node.role == Role.LEADER:
+        if self._serves_lease_reads and replica.role == Role.LEADER:
             self._tick_by_clock()
         elif self._tick_due:
             self._ticked_until = self._world.clock.monotonic()
@@ -199,21 +199,21 @@ class RaftLoop:
             self._process_inbox()
         if self._inbox.events:
             self._process_driver_events()
-        if requests.queue.ready and node.may_propose():
+        if requests.queue.ready and replica.may_propose():
             for event in requests.queue.take():
                 self._step(event)
-        if requests.reads.should_start_round and node.leader_id:
+        if requests.reads.should_start_round and replica.leader_id:
             context = requests.reads.start_round(requests.now)
             self._step(ReadIndex(context))
         self._execute_effects()
 
     def _step(self, event: Event) -> None:
         """Step the core, check its invariants, and collect the effects for the end of the iteration."""
-        node = self._node
-        has_incarnation = node.guard.claim.is_committed
+        replica = self._replica
+        has_incarnation = replica.guard.claim.is_committed
         if not has_incarnation:
             self._propose_incarnation_before(event)
-        before = node.state
+        before = replica.state
         record_step = self._world.probe.step
         try:
             transition = raft.step(before, event)
@@ -221,7 +221,7 @@ class RaftLoop:
             if record_step is not None:  # a trace must include the event that has stopped the member
                 record_step(event, Raised.of(error), before)
             raise
-        node.state = transition.state
+        replica.state = transition.state
         effects = transition.effects
         if record_step is not None:
             record_step(event, effects, transition.state)
@@ -235,16 +235,16 @@ class RaftLoop:
 
     def _collect_effects(self, effects: Effects) -> None:
         """Queue each effect of a step with the driver that executes it. This starts no I/O."""
-        node = self._node
+        replica = self._replica
         if effects.hard_state is not None or effects.entries:
-            self._persister.enqueue(effects.hard_state, effects.entries, node.state.current_term)
-            node.backlog.add(effects.entries)
+            self._persister.enqueue(effects.hard_state, effects.entries, replica.state.current_term)
+            replica.backlog.add(effects.entries)
         if effects.send:
             self._outgoing += effects.send
         if effects.send_after_persist:
             self._send_when_durable(effects.send_after_persist)
         if effects.committed:
-            node.applier.enqueue(effects.committed)
+            replica.applier.enqueue(effects.committed)
         if effects.soft_state is not None:
             self._update_soft_state(effects.soft_state)
         if effects.reads:
@@ -254,26 +254,26 @@ class RaftLoop:
         if effects.dropped or effects.dropped_conf_changes:
             self._requests.on_dropped(effects)
         if effects.install is not None:
-            node.applier.clear_queue()  # superseded by the snapshot
-            node.backlog.restart_at(effects.install.index)
+            replica.applier.clear_queue()  # superseded by the snapshot
+            replica.backlog.restart_at(effects.install.index)
             self._installer.schedule(effects.install)
 
     def _execute_effects(self) -> None:
         """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
-        node = self._node
-        node.update_backlog()
+        replica = self._replica
+        replica.update_backlog()
         if self._outgoing:
             self._send_now()
         self._persister.start()
-        applier = node.applier
+        applier = replica.applier
         if applier.has_work:
             self._apply()
-        if node.machine.members.version != self._members_version:
+        if replica.machine.members.version != self._members_version:
             self._on_members_changed()
             self._notify_applied()
         if self._outgoing:  # the step for the applied entries can produce further messages
             self._send_now()
-        node.is_displaced = node.guard.is_displaced and len(node.members()) == 1
+        replica.is_displaced = replica.guard.is_displaced and len(replica.members()) == 1
         self._requests.update_admission()
         if self._unreported_soft_state is not None:
             self._notify_soft_state()
@@ -284,34 +284,34 @@ class RaftLoop:
 
     def _process_inbox(self) -> None:
         """Step the core with the messages from peers, except for the entries that this member cannot take."""
-        node = self._node
+        replica = self._replica
         inbox = self._inbox.messages
         self._inbox.messages = []
-        fitness = node.fitness
+        fitness = replica.fitness
         for received in inbox:
             if not isinstance(received, Unverified):
                 message = received
-            elif node.guard.accepts(node.state, received.message, received.claim):
+            elif replica.guard.accepts(replica.state, received.message, received.claim):
                 message = received.message
             else:
                 continue
             is_near_full = fitness.room_bytes < NEAR_FULL_BYTES
             if is_near_full or type(message) in _HEARTBEATS:
-                fitness.observe(message, node.state)
-            if node.backlog.has_room and not fitness.is_paused:
+                fitness.observe(message, replica.state)
+            if replica.backlog.has_room and not fitness.is_paused:
                 self._step(Receive(message))
             else:
                 self._receive_without_room(message)
 
     def _receive_without_room(self, message: Message) -> None:
         """Pass a peer's message to the core, unless it would extend the backlog."""
-        node = self._node
+        replica = self._replica
         # If the backlog is not full, uncommitted entries take up its room. It may need a further entry, such
         # as the no-op of a new leader, to commit them.
-        drops_entries = node.backlog.is_full or node.fitness.is_paused
+        drops_entries = replica.backlog.is_full or replica.fitness.is_paused
         if type(message) is AppendRequest and drops_entries and message.entries:
             return  # as if it were lost: the leader sends the entries again
-        if type(message) is ProposeRequest and node.role == Role.LEADER:
+        if type(message) is ProposeRequest and replica.role == Role.LEADER:
             # The follower never sends a proposal again, so it must not be dropped.
             self._requests.queue.defer(message, self._requests.now)
             return
@@ -319,7 +319,7 @@ class RaftLoop:
 
     def _process_driver_events(self) -> None:
         """Step the core with the events of ``Inbox.post``, and discard a snapshot that it ignores."""
-        node = self._node
+        replica = self._replica
         events = self._inbox.events
         self._inbox.events = []
         for event in events:
@@ -327,7 +327,7 @@ class RaftLoop:
                 self._step(event)
                 continue
             snapshot = event.message  # all other messages go to the inbox
-            if node.guard.accepts(node.state, snapshot, node.guard.snapshot_claims[snapshot.sender]):
+            if replica.guard.accepts(replica.state, snapshot, replica.guard.snapshot_claims[snapshot.sender]):
                 self._step(event)
             if not self._installer.pending:
                 self._snapshots.forget()
@@ -345,7 +345,7 @@ class RaftLoop:
     def _on_durable(self, batch: WalBatch) -> None:
         """Queue a batch whose fsync has returned. Any task may call this, so it must not step the core."""
         if batch.hard_state is not None:
-            self._node.durable_term = batch.hard_state.current_term
+            self._replica.durable_term = batch.hard_state.current_term
         self._durable_batches.append(batch)
         if self._waker.task is not None:
             self._waker.wake()
@@ -354,13 +354,13 @@ class RaftLoop:
 
     def _send_now(self) -> None:
         """Send the collected messages; requeue proposals and reads that could not be forwarded."""
-        node = self._node
+        replica = self._replica
         messages = self._commit_notifier.hold(self._outgoing)
         self._outgoing = []
         if any(type(message) is SnapshotRequest for message in messages):
             messages = self._divert_snapshots(messages)
-        if node.fitness.affects_messages or node.backlog.is_full:
-            messages = node.fitness.adjust(messages)
+        if replica.fitness.affects_messages or replica.backlog.is_full:
+            messages = replica.fitness.adjust(messages)
         unsent = self._outbox.send(messages)
         for message in unsent:
             if isinstance(message, ProposeRequest):
@@ -386,122 +386,126 @@ class RaftLoop:
 
     def _apply(self) -> None:
         """Apply one chunk of committed entries, and report the new applied index to the core."""
-        node = self._node
+        replica = self._replica
         started = self._world.clock.monotonic()
-        entry_count = node.applier.apply_chunk()
+        entry_count = replica.applier.apply_chunk()
         self._failpoint_stall_seconds = self._world.probe.point("loop.applied")
         seconds = self._world.clock.monotonic() - started
-        if seconds > node.limits.slow_apply_seconds:
+        if seconds > replica.limits.slow_apply_seconds:
             self._warn_slow_apply(entry_count, seconds)
         # After a membership change, ``_execute_effects`` reports the applied index instead. It first sends
         # the commit index to the removed members, before they are disconnected.
-        are_members_unchanged = node.machine.members.version == self._members_version
+        are_members_unchanged = replica.machine.members.version == self._members_version
         if are_members_unchanged:
             self._notify_applied()
 
     def _notify_applied(self) -> None:
         """Pass the applied index and the rejected membership changes to the core; call ``on_applied``."""
-        applier = self._node.applier
+        applier = self._replica.applier
         rejected_indexes = tuple(applier.rejected)
         applier.rejected = []
         self._step(Applied(applier.applied_index, rejected_indexes))
-        for listener in self._node.on_applied:
+        for listener in self._replica.on_applied:
             listener()
 
     def _warn_slow_apply(self, entry_count: int, seconds: float) -> None:
         self._world.probe.count("etcd_server_slow_apply_total")
         self._world.probe.log(
             "warn", "apply batch took too long", took=f"{seconds * 1000:.3f}ms", entries=entry_count,
-            expected_duration=f"{self._node.limits.slow_apply_seconds * 1000:g}ms",
+            expected_duration=f"{self._replica.limits.slow_apply_seconds * 1000:g}ms",
         )  # fmt: skip
 
     def _on_members_changed(self) -> None:
         """Update the learner and removal status from the applied membership, and notify ``on_members``."""
-        node = self._node
-        members = node.machine.members
+        replica = self._replica
+        members = replica.machine.members
         self._members_version = members.version
-        node.members_index = node.machine.applied_index
-        this_member = members.get(node.member_id)
-        node.is_learner = this_member is not None and this_member.is_learner
-        if node.member_id in members.removed:
-            node.removal.on_applied(is_leader=node.is_leader)
+        replica.members_index = replica.machine.applied_index
+        this_member = members.get(replica.member_id)
+        replica.is_learner = this_member is not None and this_member.is_learner
+        if replica.member_id in members.removed:
+            replica.removal.on_applied(is_leader=replica.is_leader)
         self._outbox.send(self._commit_notifier.release())  # notify a removed member before disconnecting
-        for listener in node.on_members:
+        for listener in replica.on_members:
             listener()
 
     async def _install(self, meta: SnapshotMeta) -> None:
         """Replace the log and state machine with the received snapshot."""
-        node = self._node
-        state = node.state
-        old_machine = node.machine
+        replica = self._replica
+        state = replica.state
+        old_machine = replica.machine
         old_revision = old_machine.revision
         hard_state = HardState(state.current_term, state.voted_for, meta.index)
-        node.machine = await self._snapshots.install(meta, hard_state)
-        node.applier.replace(node.machine)
+        replica.machine = await self._snapshots.install(meta, hard_state)
+        replica.applier.replace(replica.machine)
         old_machine.close()
         self._on_members_changed()
-        for listener in node.on_installed:
+        for listener in replica.on_installed:
             listener(old_revision)
         self._inbox.post(SnapshotInstalled(meta.index))
 
     def _update_soft_state(self, soft_state: SoftState) -> None:
         """Record a new role, leader or term. Listeners receive it at the end of the iteration."""
-        node = self._node
-        if soft_state.leader_id != node.leader_id:
+        replica = self._replica
+        if soft_state.leader_id != replica.leader_id:
             self._on_leader_changed(soft_state.leader_id)
         # A leader steps down within its term for only two reasons: CheckQuorum, and its own removal.
-        has_stepped_down = node.role == Role.LEADER and soft_state.role != Role.LEADER
-        is_same_term = soft_state.current_term == node.term
-        if has_stepped_down and is_same_term and node.member_id in node.state.configuration.voters:
-            self._warnings.on_lost_quorum(node.term)
-        node.role = soft_state.role
-        node.leader_id = soft_state.leader_id
-        node.term = soft_state.current_term
+        has_stepped_down = replica.role == Role.LEADER and soft_state.role != Role.LEADER
+        is_same_term = soft_state.current_term == replica.term
+        if has_stepped_down and is_same_term and replica.member_id in replica.state.configuration.voters:
+            self._warnings.on_lost_quorum(replica.term)
+        replica.role = soft_state.role
+        replica.leader_id = soft_state.leader_id
+        replica.term = soft_state.current_term
         self._unreported_soft_state = soft_state
         if has_stepped_down:
             self._requests.queue.on_step_down()
 
     def _on_leader_changed(self, leader_id: int) -> None:
         """Count a new leader, and allow the retry of requests. ``leader_id`` is 0 if the leader is lost."""
-        node = self._node
-        is_replaced = bool(leader_id and node.leader_changes)
+        replica = self._replica
+        is_replaced = bool(leader_id and replica.leader_changes)
         if leader_id:
-            node.leader_changes += 1
-        node.guard.on_leader_changed(leader_id)
+            replica.leader_changes += 1
+        replica.guard.on_leader_changed(leader_id)
         self._requests.on_leader_changed(is_replaced=is_replaced)
 
     def _notify_soft_state(self) -> None:
         soft_state = self._unreported_soft_state
         self._unreported_soft_state = None
         assert soft_state is not None
-        for listener in self._node.on_soft_state:
+        for listener in self._replica.on_soft_state:
             listener(soft_state)
 
     # Incarnations.
 
     def _propose_incarnation_before(self, event: Event) -> None:
         """Append an incarnation if ``event`` would make this leader append a command to a log without one."""
-        node = self._node
-        if node.is_leader and not node.guard.claim.incarnation.id and incarnation_rule.needs_proposal(event):
-            self._step(Propose((encode_command(Command.INCARNATION, 0, 0, node.guard.proposal()),)))
+        replica = self._replica
+        if (
+            replica.is_leader
+            and not replica.guard.claim.incarnation.id
+            and incarnation_rule.needs_proposal(event)
+        ):
+            self._step(Propose((encode_command(Command.INCARNATION, 0, 0, replica.guard.proposal()),)))
 
     def _update_claim(self) -> None:
-        node = self._node
-        previous = node.guard.claim
-        claim = incarnation_rule.claim_of(node.state, node.machine.incarnation)
+        replica = self._replica
+        previous = replica.guard.claim
+        claim = incarnation_rule.claim_of(replica.state, replica.machine.incarnation)
         if claim == previous:
             return
         # This member has led until this iteration. Its replaced entries must not go out under the new claim.
         if previous.incarnation.id not in (0, claim.incarnation.id):
             self._outgoing = [message for message in self._outgoing if type(message) is not AppendRequest]
-        node.guard.update(claim)
+        replica.guard.update(claim)
         self._outbox.announce_claim()
 
     # Time.
 
     async def _ticks(self) -> None:
         """Make a tick due once per heartbeat interval, and measure how late it is, until cancelled."""
-        node = self._node
+        replica = self._replica
         clock = self._world.clock
         loop_lag = histogram_of(self._world.probe, "tercet_event_loop_lag_seconds")
         next_tick_at = clock.monotonic() + self._tick_seconds
@@ -510,20 +514,20 @@ class RaftLoop:
             now = clock.monotonic()
             late_seconds = max(0.0, now - next_tick_at)
             loop_lag.observe(late_seconds)
-            if late_seconds > self._tick_seconds and node.role == Role.LEADER:
+            if late_seconds > self._tick_seconds and replica.role == Role.LEADER:
                 self._report_late_heartbeat(late_seconds)
             next_tick_at += self._tick_seconds
             if next_tick_at <= now:  # more than one tick late: drop the missed ticks
                 next_tick_at = now + self._tick_seconds
             self._tick_due = True
-            successor = node.fitness.tick(node.state, wal_write=self._persister.writing)
+            successor = replica.fitness.tick(replica.state, wal_write=self._persister.writing)
             if successor:
-                node.transfer_leadership(successor)
+                replica.transfer_leadership(successor)
             self._waker.wake()
 
     def _report_late_heartbeat(self, late_seconds: float) -> None:
         self._world.probe.count("etcd_server_heartbeat_send_failures_total")
-        has_followers = len(self._node.state.configuration.members) > 1
+        has_followers = len(self._replica.state.configuration.members) > 1
         if has_followers:
             self._warnings.on_late_heartbeat(late_seconds, self._tick_seconds)
 
@@ -538,14 +542,14 @@ class RaftLoop:
         whole_ticks = int(elapsed_ticks + ROUNDING)
         if whole_ticks:
             self._ticked_until += whole_ticks * self._tick_seconds
-            for _ in range(min(whole_ticks, self._node.state.config.election_ticks)):
+            for _ in range(min(whole_ticks, self._replica.state.config.election_ticks)):
                 self._step(Tick())
             self._expire_requests()
 
     def _expire_requests(self) -> None:
         """Fail the requests that have timed out, and write the warnings that are due. Called after a tick."""
         self._requests.expire()
-        self._warnings.check_reads(self._requests.reads, self._node.leader_id)
+        self._warnings.check_reads(self._requests.reads, self._replica.leader_id)
         self._world.probe.limiter.end_due_intervals()
 
     def _campaign_if_sole_voter(self) -> bool:
@@ -553,21 +557,21 @@ class RaftLoop:
 
         The loop calls this once, when it has replayed the log and first has no work.
         """
-        node = self._node
+        replica = self._replica
         self._may_skip_election_timeout = False
-        state = node.state
-        is_sole_voter = state.configuration.voters == (node.member_id,)
+        state = replica.state
+        is_sole_voter = state.configuration.voters == (replica.member_id,)
         if state.leader_id or not is_sole_voter:
             return False
         promise_ticks = state.lease_guard  # for which this member has promised a leader not to vote
         # If a member has been removed, it may be the last leader, which has yet to apply its own removal. Its
         # lease may still depend on this member's promise, which the ticks below would cut short.
-        if promise_ticks and node.machine.members.removed:
+        if promise_ticks and replica.machine.members.removed:
             return False
         longest_timeout_ticks = 2 * state.config.election_ticks
         for _ in range(promise_ticks + longest_timeout_ticks):
             self._step(Tick())
-            if node.state.role != Role.FOLLOWER:
+            if replica.state.role != Role.FOLLOWER:
                 return True
         return False
 
@@ -580,19 +584,19 @@ class RaftLoop:
 
     def report_work(self, report: WorkReport) -> None:
         """Report the inputs of the loop, and the entries and requests that wait for it."""
-        node = self._node
+        replica = self._replica
         sleeper = self._waker.task
         events = self._inbox.messages or self._durable_batches or self._inbox.events
         report.queue(self, "it has input", events or self._tick_due or self._commit_notifier, sleeper)
         report.queue(self, "a write is queued", self._persister.could_write, sleeper, self._persister)
-        if node.leader_id:
-            has_room = node.backlog.has_room and not node.fitness.is_paused
-            can_propose = self._requests.queue.ready and (has_room or not node.is_leader)
+        if replica.leader_id:
+            has_room = replica.backlog.has_room and not replica.fitness.is_paused
+            can_propose = self._requests.queue.ready and (has_room or not replica.is_leader)
             report.queue(self, "a proposal is ready", can_propose, sleeper, self._requests.queue)
             reads = self._requests.reads
             report.queue(self, "a read waits for its read index", reads.should_start_round, sleeper, reads)
 
-        state = node.state
+        state = replica.state
         if state.installing is not None:
             what = "a snapshot is not installed"
             report.wait(Wait(self._snapshots, what, state.installing.meta, needs_disk=True))
@@ -601,7 +605,7 @@ class RaftLoop:
                 what = "entries are not written to the WAL"
                 index = state.persisted_index + 1
                 report.wait(Wait(self._persister, what, index, needs_disk=True, entry=index))
-            node.applier.report_waits(report, state.applied_index, state.released_index)
+            replica.applier.report_waits(report, state.applied_index, state.released_index)
         self._requests.report_waits(report)
 
         if report.expects_idle:

@@ -1,4 +1,4 @@
-"""The node's warnings about late heartbeats, slow reads and a lost quorum. They begin with etcd's words."""
+"""Warnings about late heartbeats, slow reads and a lost quorum. They begin with etcd's words."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from ..world import World
 from .read_index import ReadIndexQueue
 
 
-class NodeWarnings:
-    """The warnings of one node."""
+class ReplicaWarnings:
+    """The warnings of one replica."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -5,7 +5,7 @@ another membership change is pending. A dropped proposal can never commit, so it
 tick or leader change. It is removed once its client has a response, at its deadline at the latest. Dropped
 proposals of other members go to ``ForwardedProposals``. Proposals that exceed the limit on uncommitted
 entries are rejected immediately (``reject``). All proposals also wait here while the leader's backlog has no
-room (``net.node.backlog``).
+room (``net.replica.backlog``).
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from typing import Final
 import trio
 
 from ..world import Clock
-from .node import Node
+from .replica import Replica
 
 #: HTTP paths that expose no client data and are served while the gate is closed. None of them may need a
 #: user, because the entry that enabled authentication may not be applied yet.
@@ -35,16 +35,16 @@ class StartupGate:
     """Decides when a member may serve client data. Once open, it stays open.
 
     Args:
-        node: Must not have run yet, so that its log is the recovered one.
+        replica: Must not have run yet, so that its log is the recovered one.
     """
 
-    def __init__(self, clock: Clock, node: Node) -> None:
+    def __init__(self, clock: Clock, replica: Replica) -> None:
         self._clock = clock
-        self._node = node
-        self._log_end = (node.state.log.last_term, node.state.log.last_index)
+        self._replica = replica
+        self._log_end = (replica.state.log.last_term, replica.state.log.last_index)
         self._opened = trio.Event()
-        node.on_applied.append(self._update)
-        node.on_installed.append(lambda _: self._update())
+        replica.on_applied.append(self._update)
+        replica.on_installed.append(lambda _: self._update())
         self._update()
 
     @property
@@ -55,7 +55,7 @@ class StartupGate:
     async def wait(self) -> bool:
         """Wait until the gate is open, at most for the member's request timeout; return whether it is."""
         if not self.is_open:
-            with self._clock.timeout(self._node.limits.request_timeout):
+            with self._clock.timeout(self._replica.limits.request_timeout):
                 await self._opened.wait()
         return self.is_open
 
@@ -69,6 +69,6 @@ class StartupGate:
 
     def _has_caught_up(self) -> bool:
         """Return whether this member has applied its own addition, and all that it may have exposed."""
-        machine = self._node.machine
-        is_member = machine.members.get(self._node.member_id) is not None
+        machine = self._replica.machine
+        is_member = machine.members.get(self._replica.member_id) is not None
         return is_member and (machine.applied_term, machine.applied_index) >= self._log_end

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
-from tercet.net.node.persist import Persister, SnapshotInstaller
+from tercet.net.replica.persist import Persister, SnapshotInstaller
 from tercet.net.world import Clock, World
 
 from tests.support.simulated_host import run_in_world

@@ -3,7 +3,7 @@
 Start with these modules:
 
 - ``loop``: ``RaftLoop``, the task that steps the core and executes its effects.
-- ``node``: ``Node``, the status that the loop writes and all other components read.
+- ``replica``: ``Replica``, the status that the loop writes and all other components read.
 - ``requests``: proposals and reads, from their admission to their result or their timeout.
 - ``inbox``: the messages of peers and the events of drivers, until the loop takes them.
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.commit_notify import DELAY_ITERATIONS, CommitNotifier
+from tercet.net.replica.commit_notify import DELAY_ITERATIONS, CommitNotifier
 
-from tests.support.net.node_bench import Bench, on_bench, put
+from tests.support.net.replica_bench import Bench, on_bench, put
 
 
 def notice(commit: int, *, to: int = 2, quiet: bool = True, lost: bool = False) -> HeartbeatRequest:
@@ -86,7 +86,7 @@ def test_immediate_next_write_carries_the_commit_index() -> None:
             bench.put(b"b")
 
         await bench.lead()
-        bench.node.requests.propose(Command.PUT, put(b"a"), again)
+        bench.replica.requests.propose(Command.PUT, put(b"a"), again)
         await bench.settle()
         bench.sent.messages.clear()
         bench.acknowledge(2)

@@ -1,4 +1,4 @@
-"""Tests for the node's backpressure limits, as seen by clients of simulated clusters."""
+"""Tests for the replica's backpressure limits, as seen by clients of simulated clusters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client.rpc import RpcClient
 from tercet.net.common.wakeup import Waker
-from tercet.net.node.inbox import Inbox
+from tercet.net.replica.inbox import Inbox
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -100,7 +100,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
             assert leadership is not None
             return leadership.uncommitted_bytes
 
-        cluster.nodes[leader].limits.waiting_bytes = 10_000  # rejected puts must not count
+        cluster.replicas[leader].limits.waiting_bytes = 10_000  # rejected puts must not count
         async with cluster.client("c1", url(leader)) as client:
             puts = Puts(sim, client)
             async with trio.open_nursery() as nursery:
@@ -110,7 +110,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
                     assert 4000 < uncommitted() <= 5000
             await puts.check(range(4, 5), 20)
             assert uncommitted() == 0
-            assert cluster.nodes[leader].requests.failed_proposals == 16
+            assert cluster.replicas[leader].requests.failed_proposals == 16
             assert cluster.leader() == leader
             await client.put(b"k", VALUE)
 
@@ -172,7 +172,7 @@ def test_member_rejects_writes_when_apply_lags_too_far() -> None:
     """The followers form a quorum, but the leader applies only entries that are durable locally."""
 
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
-        cluster.nodes[leader].limits.apply_gap = 5
+        cluster.replicas[leader].limits.apply_gap = 5
         async with cluster.client("c1", url(leader)) as client:
             puts = Puts(sim, client)
             async with trio.open_nursery() as nursery:
@@ -190,7 +190,7 @@ def test_member_rejects_writes_once_a_long_backlog_is_late(backlog: int, admitte
     """Three further writes arrive when the backlog has waited for 1.2 s. Ten entries are always allowed."""
 
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
-        cluster.nodes[leader].limits.apply_gap = 100
+        cluster.replicas[leader].limits.apply_gap = 100
         async with cluster.client("c1", url(leader)) as client:
             puts = Puts(sim, client)
             async with trio.open_nursery() as nursery:
@@ -210,7 +210,7 @@ def test_member_rejects_writes_once_a_long_backlog_is_late(backlog: int, admitte
 def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         follower = others[0]
-        cluster.nodes[follower].limits.waiting_bytes = 3 * (len(VALUE) + 20)
+        cluster.replicas[follower].limits.waiting_bytes = 3 * (len(VALUE) + 20)
         links = [*sim.network.links([follower], [leader]), *sim.network.links([leader], [follower])]
         async with cluster.client("c1", url(follower)) as client:
             puts = Puts(sim, client)

@@ -1,4 +1,4 @@
-"""Tests of the node loop under pauses and clock jumps, with and without leader leases."""
+"""Tests of the Raft loop under pauses and clock jumps, with and without leader leases."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tercet.core.raft.types import (
 )
 from tercet.core.rpc_errors import RpcError
 
-from tests.support.net.node_bench import Bench, on_bench
+from tests.support.net.replica_bench import Bench, on_bench
 
 
 def test_ticks_missed_during_pause_are_not_replayed() -> None:
@@ -48,11 +48,11 @@ def test_leader_lease_expires_after_pause_before_next_read(promise_ms: int) -> N
     async def test(bench: Bench) -> None:
         await lead_with_a_lease(bench, promise_ms)
         reads: list[RpcError | None] = []
-        bench.node.requests.read_index(reads.append)
+        bench.replica.requests.read_index(reads.append)
         await bench.settle()
         assert reads == [None], "a lease read needs no round trip"
         bench.clock.ahead += 60.0
-        bench.node.requests.read_index(reads.append)
+        bench.replica.requests.read_index(reads.append)
         await bench.settle()
         assert None not in reads[1:]
 
@@ -78,9 +78,9 @@ def test_leader_lease_expires_during_slow_loop_iterations(stall: float, times: i
 
         bench.steps.step = stall_on_tick  # type: ignore[method-assign]
         while left:
-            bench.node.requests.read_index(lambda _: None)
+            bench.replica.requests.read_index(lambda _: None)
             await bench.world.clock.sleep(0.01)
-        bench.node.requests.read_index(reads.append)
+        bench.replica.requests.read_index(reads.append)
         await bench.settle()
         assert None not in reads
 
@@ -93,7 +93,7 @@ def test_busy_lease_leader_ticks_at_normal_rate() -> None:
         for number in range(200):
             bench.put(b"%d" % number)
             await bench.world.clock.sleep(0.01)
-        assert bench.node.is_leader and len(bench.outcomes) == 200
+        assert bench.replica.is_leader and len(bench.outcomes) == 200
         assert 19 <= sum(isinstance(event, Tick) for event in bench.steps.events) <= 21
 
     on_bench(test, lease=1)

@@ -1,4 +1,4 @@
-"""Tests of the node loop in a simulated world with a fake disk and fake peers."""
+"""Tests of the Raft loop in a simulated world with a fake disk and fake peers."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.node.peer_calls import PeerCalls
+from tercet.net.replica.peer_calls import PeerCalls
 from tercet.net.world import World
 
-from tests.support.net.node_bench import TIMEOUT, Bench, on_bench, put
+from tests.support.net.replica_bench import TIMEOUT, Bench, on_bench, put
 from tests.support.simulated_host import run_in_world
 
 
 def test_single_member_leads_immediately_and_applies_proposal() -> None:
     async def test(bench: Bench) -> None:
-        assert bench.node.is_leader
+        assert bench.replica.is_leader
         bench.put(b"a")
         await bench.settle()
         [outcome] = bench.outcomes
@@ -63,8 +63,8 @@ def test_error_stops_node_even_if_callback_proposed_again() -> None:
             def fail() -> None:
                 raise Corruption("the machine cannot go on")
 
-            bench.node.on_applied.append(fail)
-            bench.node.requests.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
+            bench.replica.on_applied.append(fail)
+            bench.replica.requests.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
             await bench.settle()
             nursery.cancel_scope.cancel()
 
@@ -78,9 +78,9 @@ def test_internal_proposal_is_not_limited_like_a_client_request() -> None:
 
     async def test(bench: Bench) -> None:
         outcomes: list[Any] = []
-        bench.node.requests.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
+        bench.replica.requests.propose_internal(Command.PUT, put(b"a", bytes(1000)), outcomes.append)
         await bench.settle()
-        assert [one.revision for one in outcomes] == [2] and bench.node.requests.pending.total_bytes == 0
+        assert [one.revision for one in outcomes] == [2] and bench.replica.requests.pending.total_bytes == 0
 
     on_bench(test)
 
@@ -97,7 +97,7 @@ def test_proposal_and_read_time_out_without_leader() -> None:
     async def test(bench: Bench) -> None:
         reads: list[RpcError | None] = []
         bench.put(b"a")
-        bench.node.requests.read_index(reads.append)
+        bench.replica.requests.read_index(reads.append)
         await bench.world.clock.sleep(TIMEOUT - 0.2)
         assert (bench.outcomes, reads) == ([], [])
         await bench.world.clock.sleep(0.4)
@@ -126,7 +126,7 @@ def test_forwarding_is_retried_once_leader_is_reachable() -> None:
         await bench.settle()
         bench.sent.cut = True
         bench.put(b"a")
-        bench.node.requests.read_index(lambda error: None)
+        bench.replica.requests.read_index(lambda error: None)
         await bench.world.clock.sleep(0.5)
         bench.sent.cut = False
         await bench.world.clock.sleep(0.25)
@@ -140,7 +140,7 @@ def test_forwarding_is_retried_once_leader_is_reachable() -> None:
 def test_earlier_client_deadline_is_honored() -> None:
     async def test(bench: Bench) -> None:
         deadline = bench.world.clock.monotonic() + 1.0
-        bench.node.requests.propose(Command.PUT, put(b"a"), bench.outcomes.append, deadline)
+        bench.replica.requests.propose(Command.PUT, put(b"a"), bench.outcomes.append, deadline)
         await bench.world.clock.sleep(1.2)
         assert bench.outcomes == [rpc_errors.NOT_PROPOSED]
 
@@ -160,9 +160,9 @@ def test_proposal_lost_with_connection_reports_connection_lost(
         await bench.settle()
         began = bench.world.clock.monotonic()
         bench.put(b"a")
-        bench.node.links.connected_at.clear()
+        bench.replica.links.connected_at.clear()
         if redialled is not None:
-            bench.node.links.connected_at[2] = began + redialled
+            bench.replica.links.connected_at[2] = began + redialled
         while not bench.outcomes:
             bench.receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0))
             await bench.world.clock.sleep(0.5)
@@ -181,10 +181,10 @@ def test_leader_without_connected_quorum_reports_connection_lost(
     async def test(bench: Bench) -> None:
         await bench.lead()
         for member_id in lost:
-            del bench.node.links.connected_at[member_id]
+            del bench.replica.links.connected_at[member_id]
         bench.put(b"a")
         while not bench.outcomes:
-            bench.node.links.slow_transfer_at = bench.world.clock.monotonic()  # so that it keeps leading
+            bench.replica.links.slow_transfer_at = bench.world.clock.monotonic()  # so that it keeps leading
             for heartbeat in bench.sent.take(HeartbeatRequest):
                 bench.receive(HeartbeatReply(sender=heartbeat.to, to=1, term=heartbeat.term))
             await bench.world.clock.sleep(0.1)
@@ -202,8 +202,8 @@ def test_proposal_lost_with_leader_reports_leader_failure() -> None:
         bench.receive(HeartbeatRequest(sender=3, to=1, term=2, leader_commit=0))
         await bench.world.clock.sleep(TIMEOUT)
         assert bench.outcomes == [rpc_errors.TIMEOUT_LEADER_FAIL]
-        assert (bench.node.leader_changes, bench.node.requests.failed_proposals) == (2, 1)
-        assert bench.node.requests.pending_proposals == 0
+        assert (bench.replica.leader_changes, bench.replica.requests.failed_proposals) == (2, 1)
+        assert bench.replica.requests.pending_proposals == 0
 
     on_bench(test, members=3)
 
@@ -214,11 +214,11 @@ def test_reads_in_one_iteration_share_a_read_index_round() -> None:
         bench.sent.messages.clear()
         served: list[RpcError | None] = []
         for _ in range(100):
-            bench.node.requests.read_index(served.append)
+            bench.replica.requests.read_index(served.append)
         await bench.settle()
         contexts = {m.context for m in bench.sent.take(HeartbeatRequest) if m.to == 2 and m.context}
         assert len(contexts) == 1 and served == []
-        bench.receive(HeartbeatReply(sender=2, to=1, term=bench.node.term, context=contexts.pop()))
+        bench.receive(HeartbeatReply(sender=2, to=1, term=bench.replica.term, context=contexts.pop()))
         await bench.settle()
         assert served == [None] * 100
 
@@ -228,7 +228,7 @@ def test_reads_in_one_iteration_share_a_read_index_round() -> None:
 def test_unconfirmed_read_index_is_retried_with_new_context() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.node.requests.read_index(lambda error: None)
+        bench.replica.requests.read_index(lambda error: None)
         await bench.world.clock.sleep(1.3)
         contexts = [event.context for event in bench.steps.events if isinstance(event, ReadIndex)]
         assert len(contexts) >= 2 and len(set(contexts)) == len(contexts)
@@ -242,7 +242,7 @@ def test_slow_apply_is_logged_and_counted() -> None:
         def slowly(*_: object) -> None:
             bench.clock.ahead += 0.2
 
-        bench.node.subscribe(slowly)
+        bench.replica.subscribe(slowly)
         bench.put(b"a")
         await bench.settle()
         assert ("etcd_server_slow_apply_total", 1.0) in bench.steps.counted
@@ -254,7 +254,9 @@ def test_slow_apply_is_logged_and_counted() -> None:
 def test_subscribers_are_notified_per_batch_until_unsubscribed() -> None:
     async def test(bench: Bench) -> None:
         notified: list[tuple[int, int]] = []
-        unsubscribe = bench.node.subscribe(lambda events, revision: notified.append((len(events), revision)))
+        unsubscribe = bench.replica.subscribe(
+            lambda events, revision: notified.append((len(events), revision))
+        )
         for key in (b"a", b"b", b"c"):
             bench.put(key)
         await bench.settle()
@@ -270,7 +272,7 @@ def test_subscribers_are_notified_per_batch_until_unsubscribed() -> None:
 def test_peer_messages_beyond_inbox_limit_are_dropped() -> None:
     async def main(world: World) -> None:
         bench = Bench(world, 3)
-        bench.node.inbox._messages_max = 10
+        bench.replica.inbox._messages_max = 10
         heartbeat = HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0)
         for _ in range(20):
             bench.receive(heartbeat)
@@ -288,7 +290,7 @@ def test_call_leader_forwards_runs_locally_or_reports_no_leader() -> None:
         return b"here " + payload
 
     async def test(bench: Bench) -> None:
-        calls = PeerCalls(bench.world.probe, bench.node, bench.sent.call)
+        calls = PeerCalls(bench.world.probe, bench.replica, bench.sent.call)
         calls.register("echo", echo)
         with pytest.raises(RpcError) as error:
             await calls.call_leader("echo", b"x")
@@ -298,7 +300,7 @@ def test_call_leader_forwards_runs_locally_or_reports_no_leader() -> None:
         assert await calls.call_leader("echo", b"x") == b"called 2 echo"
 
     async def alone(bench: Bench) -> None:
-        calls = PeerCalls(bench.world.probe, bench.node, bench.sent.call)
+        calls = PeerCalls(bench.world.probe, bench.replica, bench.sent.call)
         calls.register("echo", echo)
         assert await calls.call_leader("echo", b"x") == b"here x"
         with pytest.raises(RpcError):
@@ -312,7 +314,7 @@ def test_propose_and_wait_raises_apply_error() -> None:
     async def test(bench: Bench) -> None:
         with pytest.raises(RpcError) as error:
             revoke = rpc.LeaseRevokeRequest(ID=5).SerializeToString()
-            await bench.node.requests.propose_and_wait(Command.LEASE_REVOKE, revoke)
+            await bench.replica.requests.propose_and_wait(Command.LEASE_REVOKE, revoke)
         assert error.value == rpc_errors.LEASE_NOT_FOUND
 
     on_bench(test)
@@ -321,14 +323,14 @@ def test_propose_and_wait_raises_apply_error() -> None:
 def test_proposals_forwarded_during_transfer_reach_new_leader() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
-        bench.node.inbox.post(TransferLeader(2))
+        bench.replica.inbox.post(TransferLeader(2))
         await bench.settle()
         theirs = encode_command(Command.PUT, 3, 77, put(b"theirs"))
         bench.put(b"ours")
         bench.receive(ProposeRequest(sender=3, to=1, term=1, entries=(theirs,)))
         await bench.settle()
         assert bench.sent.take(ProposeRequest) == []
-        bench.receive(HeartbeatRequest(sender=2, to=1, term=bench.node.term + 1, leader_commit=0))
+        bench.receive(HeartbeatRequest(sender=2, to=1, term=bench.replica.term + 1, leader_commit=0))
         await bench.settle()
         passed_on = [data for message in bench.sent.take(ProposeRequest) for data in message.entries]
         assert theirs in passed_on and len(passed_on) == 2
@@ -340,28 +342,28 @@ def test_membership_change_rejected_by_state_machine_skips_raft() -> None:
     async def test(bench: Bench) -> None:
         outcomes: list[ApplyResult | RpcError] = []
         unknown = rpc.MemberRemoveRequest(ID=9).SerializeToString()
-        bench.node.requests.propose_change(MemberCommand.REMOVE, unknown, outcomes.append)
+        bench.replica.requests.propose_change(MemberCommand.REMOVE, unknown, outcomes.append)
         await bench.settle()
         [outcome] = outcomes
         assert isinstance(outcome, ApplyResult) and outcome.error == rpc_errors.MEMBER_NOT_FOUND
-        assert bench.node.state.configuration.voters == (1,)
+        assert bench.replica.state.configuration.voters == (1,)
         added = rpc.Member(ID=7, peerURLs=["http://n7:2380"], isLearner=True).SerializeToString()
-        bench.node.requests.propose_change(MemberCommand.ADD, added, outcomes.append)
+        bench.replica.requests.propose_change(MemberCommand.ADD, added, outcomes.append)
         await bench.settle()
-        assert bench.node.state.configuration.learners == (7,)
+        assert bench.replica.state.configuration.learners == (7,)
 
     on_bench(test)
 
 
 def test_learner_rejects_client_proposals_but_publishes_attributes() -> None:
     async def test(bench: Bench) -> None:
-        bench.node.machine.members.load([MemberView(1, "", ("http://n1:2380",), (), True)], [])
+        bench.replica.machine.members.load([MemberView(1, "", ("http://n1:2380",), (), True)], [])
         bench.put(b"a")
         await bench.settle()  # the membership is rechecked on the next entry
         bench.put(b"b")
         assert bench.outcomes[1:] == [rpc_errors.NOT_SUPPORTED_FOR_LEARNER]
         attributes = internal.MemberAttributes(member_id=1, name="n1").SerializeToString()
-        await bench.node.requests.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes)
-        assert [member.name for member in bench.node.members()] == ["n1"]
+        await bench.replica.requests.propose_and_wait(Command.MEMBER_ATTRIBUTES, attributes)
+        assert [member.name for member in bench.replica.members()] == ["n1"]
 
     on_bench(test)

@@ -1,4 +1,4 @@
-"""Tests of the node loop's WAL batching and of what it sends before and after an fsync."""
+"""Tests of the Raft loop's WAL batching and of what it sends before and after an fsync."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tercet.core.raft.types import (
     HardState,
     HeartbeatReply,
 )
-from tercet.net.node.persist import Persister, WalBatch
+from tercet.net.replica.persist import Persister, WalBatch
 from tercet.net.world import World
 
-from tests.support.net.node_bench import Bench, HeldStorage, on_bench
+from tests.support.net.replica_bench import Bench, HeldStorage, on_bench
 from tests.support.simulated_host import run_in_world
 
 
@@ -48,7 +48,7 @@ def test_proposals_during_fsync_share_next_record_and_wait_for_it(needs_segment:
 def test_proposals_are_rejected_above_pending_bytes_limit() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
-        bench.node.limits.waiting_bytes = 2000
+        bench.replica.limits.waiting_bytes = 2000
         for _ in range(3):
             bench.put(b"a", bytes(800))
         await bench.settle()
@@ -116,15 +116,19 @@ def test_disk_failure_stops_node_and_fails_pending_proposals() -> None:
 
 def test_a_single_member_applies_an_entry_only_after_its_fsync_returns() -> None:
     async def test(bench: Bench) -> None:
-        node = bench.node
-        before = node.state.persisted_index
+        replica = bench.replica
+        before = replica.state.persisted_index
         bench.storage.hold()
         bench.put(b"a")
         await bench.world.clock.sleep(1.0)
-        assert (node.state.persisted_index, node.machine.revision, bench.outcomes) == (before, 1, [])
+        assert (replica.state.persisted_index, replica.machine.revision, bench.outcomes) == (before, 1, [])
         bench.storage.gate.set()
         await bench.settle()
-        assert (node.state.persisted_index, node.machine.revision, len(bench.outcomes)) == (before + 1, 2, 1)
+        assert (replica.state.persisted_index, replica.machine.revision, len(bench.outcomes)) == (
+            before + 1,
+            2,
+            1,
+        )
 
     on_bench(test)
 

@@ -6,8 +6,8 @@ from tercet.core.command import HEADER
 from tercet.core.machine import Command
 from tercet.core.raft.types import Change, ChangeKind, ConfChange, Event, Propose, ProposeConfChange
 from tercet.core.rpc_errors import TIMEOUT
-from tercet.net.node.pending import PendingProposals
-from tercet.net.node.proposal_queue import ProposalQueue
+from tercet.net.replica.pending import PendingProposals
+from tercet.net.replica.proposal_queue import ProposalQueue
 
 ME, OTHER = 7, 8
 
