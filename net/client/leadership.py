@@ -37,13 +37,13 @@ class Leadership:
 
 
 class LeadershipSource:
-    """Tracks the leadership of one node for any number of iterators."""
+    """Tracks the leadership of one replica for any number of iterators."""
 
-    def __init__(self, node: Replica) -> None:
-        self._node = node
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
         self.changed = trio.Event()
-        node.on_soft_state.append(lambda _: self._notify())
-        node.on_members.append(self._notify)
+        replica.on_soft_state.append(lambda _: self._notify())
+        replica.on_members.append(self._notify)
 
     def _notify(self) -> None:
         self.changed.set()
@@ -51,12 +51,12 @@ class LeadershipSource:
 
     def current(self) -> Leadership:
         """Return the current view."""
-        node = self._node
-        if not node.leader_id:
-            return Leadership(node.is_leader, None, node.term)
-        leader = node.machine.members.get(node.leader_id)
-        name = leader.name if leader and leader.name else f"{node.leader_id:x}"
-        return Leadership(node.is_leader, name, node.term)
+        replica = self._replica
+        if not replica.leader_id:
+            return Leadership(replica.is_leader, None, replica.term)
+        leader = replica.machine.members.get(replica.leader_id)
+        name = leader.name if leader and leader.name else f"{replica.leader_id:x}"
+        return Leadership(replica.is_leader, name, replica.term)
 
 
 class LeadershipChanges:

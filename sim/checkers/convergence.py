@@ -44,38 +44,38 @@ class ConvergenceChecker:
 
         Call this repeatedly. A member's disk is compared only at a call at which it has no unsaved state.
         """
-        nodes: dict[str, Replica] = {}
+        replicas: dict[str, Replica] = {}
         for name in self._cluster.names:
             replica = self._cluster.replicas.get(name)
             if replica is None or not self._cluster.sim.running(name):
                 discrepancy = Discrepancy("it is not running", (_STORAGE,))
                 return discrepancy.violation(Checker.LIVENESS, "availability", name)
-            nodes[name] = replica
-        if difference := _index_difference(nodes):
+            replicas[name] = replica
+        if difference := _index_difference(replicas):
             return difference.violation(Checker.DIVERGENCE, "convergence")
 
-        self._compare_disks(nodes)
-        for name, replica in nodes.items():
+        self._compare_disks(replicas)
+        for name, replica in replicas.items():
             has_disk_been_compared = name in self._disk_differences
             if not has_disk_been_compared or replica.applies_in_steps:
                 return self._describe_unsaved(name).violation(Checker.LIVENESS, "backend commit", name)
-        return self._divergence(nodes)
+        return self._divergence(replicas)
 
-    def _divergence(self, nodes: dict[str, Replica]) -> Violation | None:
+    def _divergence(self, replicas: dict[str, Replica]) -> Violation | None:
         """Return how members at the same index differ from each other or from their disks, or None."""
-        machines = {name: replica.machine for name, replica in nodes.items()}
+        machines = {name: replica.machine for name, replica in replicas.items()}
         difference = _state_difference(machines) or self._metrics_difference()
         if difference:
             return difference.violation(Checker.DIVERGENCE, "convergence")
-        for name in nodes:
+        for name in replicas:
             if difference := self._disk_differences[name]:
                 difference = difference.with_objects(_STORAGE)
                 return difference.violation(Checker.DIVERGENCE, "memory equals disk", name)
         return None
 
-    def _compare_disks(self, nodes: dict[str, Replica]) -> None:
+    def _compare_disks(self, replicas: dict[str, Replica]) -> None:
         """Compare the disk of each member that has saved its state, unless it has been equal before."""
-        for name, replica in nodes.items():
+        for name, replica in replicas.items():
             was_equal = name in self._disk_differences and self._disk_differences[name] is None
             if not was_equal and not _has_unsaved_state(self._cluster.parts[name]):
                 self._disk_differences[name] = self._disk_difference(name, replica)
@@ -133,9 +133,9 @@ def _rows_of_metric(metric: str, samples: list[Sample]) -> dict[str, str]:
     return {f"{metric}{sample.labels or ''}": f"{sample.value:g}" for sample in matching}
 
 
-def _index_difference(nodes: dict[str, Replica]) -> Discrepancy | None:
+def _index_difference(replicas: dict[str, Replica]) -> Discrepancy | None:
     """Return how the applied indexes differ, or None. The result points to the slowest member."""
-    indexes = {name: replica.machine.applied_index for name, replica in nodes.items()}
+    indexes = {name: replica.machine.applied_index for name, replica in replicas.items()}
     if len(set(indexes.values())) <= 1:
         return None
     listed = ", ".join(f"{name} {index}" for name, index in indexes.items())

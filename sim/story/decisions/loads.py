@@ -68,7 +68,7 @@ def _state_of(machine: Machine) -> _State | None:
         state["lease", lease.id] = (lease.ttl, lease.remaining, frozenset(lease.keys))
     state |= {("user", name): user for name, user in machine.auth.users.items()}
     state |= {("role", name): role for name, role in machine.auth.roles.items()}
-    state |= {("v2 key", path): replica for path, replica in machine.v2.tree.nodes.items()}
+    state |= {("v2 key", path): node for path, node in machine.v2.tree.nodes.items()}
     state |= {("row", (name, key)): row for name, group in groups.items() for key, row in group.items()}
     return state | _summary_values(machine)
 
