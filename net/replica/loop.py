@@ -1,6 +1,6 @@
 """The Raft driver: one task owns one Raft core, steps it with queued events, and executes its effects.
 
-Only ``RaftLoop.run`` steps the core. Callbacks and other tasks queue events and wake it: ticks, peer
+Only the task of ``run`` steps the core. Callbacks and other tasks queue events and wake it: ticks, peer
 messages, client proposals and reads, completed disk writes. While it waits, it may run the callbacks of the
 sockets and the disk itself (``net.world.IoWaker``). Each iteration steps all queued events and collects their
 effects. It then sends the messages that need no fsync, starts the next WAL write, applies committed entries,
