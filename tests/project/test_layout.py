@@ -261,3 +261,15 @@ def test_map_of_net_lists_its_few_entries_in_the_order_of_their_layers() -> None
     assert sorted(listed) == sorted(depths)
     assert listed == sorted(listed, key=depths.__getitem__)
     assert len(listed) <= 20, "put a new module into one of the packages"
+
+
+def test_no_public_callback_in_net_starts_as_a_placeholder() -> None:
+    """A callback is an argument of its constructor, so that a forgotten one is a type error."""
+    placeholder = re.compile(r"self\.[a-z]\w*(: Callable.*)? = (lambda\b|_ignore|dict$)")
+    lines = [
+        f"{path.relative_to(ROOT)}: {line.strip()}"
+        for path in python_files("net")
+        for line in path.read_text().splitlines()
+        if placeholder.search(line)
+    ]
+    assert lines == []
