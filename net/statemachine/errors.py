@@ -148,6 +148,11 @@ def unexpected_failure(message: str, summary: str = "") -> Failure:
     return Failure(Status.FAILED_PRECONDITION, _sanitized(message), cause, summary=_sanitized(summary))
 
 
+def redact_failures(outcomes: Outcomes, machine: str) -> Outcomes:
+    """Return the outcomes for a user that may not read the state of ``machine``."""
+    return [outcome.redacted(machine) if isinstance(outcome, Failure) else outcome for outcome in outcomes]
+
+
 def withhold_details(summary: str, machine: str) -> str:
     """Return the text of an error for a user that may not read the state of ``machine``."""
     return f"{summary}; the details need read permission on the prefix machine/{machine}/, and are in the log"

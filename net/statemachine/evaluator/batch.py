@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -27,6 +27,7 @@ class Progress:
         "request",
         "result_bytes",
         "skip_reason",
+        "unreadable_machines",
     )
 
     def __init__(self, request: Request) -> None:
@@ -41,6 +42,8 @@ class Progress:
         self.skip_reason: Failure | None = None
         # Set by the leader: for each lock (``Options.held``) that is not held, the failure of its calls.
         self.lock_failures: dict[Fence, Failure] = {}
+        # Set by the leader: the request's state machines whose state its user may not read.
+        self.unreadable_machines: Container[str] = ()
 
 
 class Batch(msgspec.Struct):

@@ -53,6 +53,12 @@ class Broken(Staff, name="staff", version=2):
         raise ValueError(self.salaries)
 
 
+class Menu(tercet.StateMachine):
+    @tercet.command
+    def order(self) -> None:
+        """Every user may call this, and read the state."""
+
+
 async def enable_auth(db: tercet.Client) -> None:
     """Let the user clerk call each method, and the user auditor also read the whole state."""
 
@@ -66,6 +72,8 @@ async def enable_auth(db: tercet.Client) -> None:
     for name, start in (("clerk", b"machine/staff/a"), ("auditor", b"machine/staff/")):
         permission = auth_pb2.Permission(permType="READWRITE", key=start, range_end=b"machine/staff0")
         await send("RoleGrantPermission", rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=permission))
+        menu = auth_pb2.Permission(permType="READWRITE", key=b"machine/menu/", range_end=b"machine/menu0")
+        await send("RoleGrantPermission", rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=menu))
     await send("AuthEnable", rpc_pb2.AuthEnableRequest())
 
 
@@ -123,3 +131,24 @@ def test_failed_upgrade_shows_its_details_only_to_a_reader_of_the_state() -> Non
                     assert ("its activation has failed" in text) == (user == "clerk"), text
 
     world_for_broken_class(1, Staff).run(test)
+
+
+def test_retry_under_another_name_shows_no_more_than_the_first_call() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=20) as db:
+            await db.call(Staff.hire, "ann", int(SECRET))
+            await enable_auth(db)
+        for user in ("clerk", "auditor"):
+            async with tercet.connect(timeout=20, user=user, password="p") as db:
+                first = machines_pb2.CallRequest(machine="staff", method="reorganize")
+                decode = machines_pb2.OpenSessionResponse.FromString
+                opened = await db._client.call("/tercetpb.Machines/OpenSession", first, decode)
+                first.session.id = opened.id
+                first.session.sequences.append(1)
+                renamed = machines_pb2.CallRequest(machine="menu", method="order", session=first.session)
+                for request in (first, first, renamed):
+                    text = await error_text(partial(rpc_text, db, "Call", request))
+                    assert "ValueError" in text
+                    assert (SECRET in text) == (user == "auditor"), text
+
+    tercet.SimulatedWorld(1, members=1, machines=[Staff, Menu]).run(test)
