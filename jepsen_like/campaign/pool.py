@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -12,6 +11,8 @@ from types import TracebackType
 from typing import Final
 
 import msgspec
+
+from tercet.net.common.python_command import python_command
 
 from .worker import Job, JobResult, harness_failure
 
@@ -50,7 +51,7 @@ class Process:
         """Send a request and return the response line, or b"" if the process has exited."""
         if self._popen is None:
             self._popen = subprocess.Popen(
-                (sys.executable, "-c", _SERVE),
+                python_command("-c", _SERVE),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env=self._environment,

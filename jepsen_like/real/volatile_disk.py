@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
 
+from tercet.net.common.python_command import python_command
 from tercet.net.real.launch import wait_or_kill
 
 #: A prefix for the command of a disk's user. As an orphan, that process would keep the loop device in use.
@@ -30,7 +30,7 @@ class VolatileDisk:
         self._socket.settimeout(_TIMEOUT_SECONDS)
         with drive_socket, (self._directory / "log").open("wb") as log:
             self._drive = subprocess.Popen(
-                [sys.executable, "-m", f"{__package__}.drive", self._directory],
+                python_command("-m", f"{__package__}.drive", str(self._directory)),
                 stdin=drive_socket.fileno(),
                 stdout=drive_socket.fileno(),
                 stderr=log,

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from ..common import portable
+from ..common.python_command import python_command
 
 #: The command that runs this installation of Tercet.
-TERCET: Final = (sys.executable, "-m", "tercet")
+TERCET: Final = python_command("-m", "tercet")
 
 
 def member_flags(

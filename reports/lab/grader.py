@@ -10,7 +10,6 @@ from __future__ import annotations
 import csv
 import os
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -22,6 +21,7 @@ from typing import Final, Literal
 import msgspec
 
 from tercet.net.common import portable
+from tercet.net.common.python_command import python_command
 
 from .submission import Job, Report
 
@@ -244,7 +244,7 @@ class _Process:
             reports=str(self._reports),
             page=page,
         )
-        command = [sys.executable, "-B", "-P", "-m", f"{__package__}.submission", job.to_argument()]
+        command = python_command("-B", "-m", f"{__package__}.submission", job.to_argument())
         self._popen = subprocess.Popen(
             [*portable.parent_death_prefix("KILL"), *command],
             cwd=working_directory,

@@ -139,9 +139,9 @@ def pytest_cmdline_main(config: pytest.Config) -> int | None:
         return None  # this process has the seed, so pytest goes on to run the tests here
     for seed in seeds:
         print(f"PYTHONHASHSEED={seed}", flush=True)
-        arguments = [*config.invocation_params.args, f"--tercet-hash-seed={seed}"]
+        command = [*_session_command(config), f"--tercet-hash-seed={seed}"]
         environment = os.environ | {"PYTHONHASHSEED": str(seed)}
-        status = subprocess.call([sys.executable, "-m", "pytest", *arguments], env=environment)
+        status = subprocess.call(command, env=environment)
         if status != 0:
             return status
     return 0
@@ -344,12 +344,22 @@ def _argument_for(item: pytest.Item, name: str) -> str:
     return f"{path}::{name_in_file}"
 
 
+def _session_command(config: pytest.Config) -> list[str]:
+    """Return a command that runs pytest with the arguments of this session."""
+    from tercet.net.common.python_command import python_command
+
+    invocation = config.invocation_params
+    # Under ``python -m pytest``, the user's tests may depend on imports from the current directory.
+    is_on_path = "" in sys.path or str(invocation.dir) in sys.path
+    return list(python_command("-m", "pytest", *map(str, invocation.args), trusts_directory=is_on_path))
+
+
 def _command_for(item: pytest.Item, name: str) -> list[str]:
     """Return a command that runs only the test with this ID, with the options of this session."""
     config = item.config
     _, _, name_in_file = name.partition("::")
     # Keep the user's paths: they select the conftest.py files, which may define some of the options.
-    command = [sys.executable, "-m", "pytest", *map(str, config.invocation_params.args)]
+    command = _session_command(config)
     command.append(f"--tercet-only={item.path}::{name_in_file}")
     command.append(f"--rootdir={config.rootpath}")
     command += ["-k", ""]  # overrides the user's filter, which may name a shard

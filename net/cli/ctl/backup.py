@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -13,9 +12,10 @@ from typing import Final
 import click
 
 from ...common.portable import limit_own_file_size, require_unix
+from ...common.python_command import python_command
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 
-_TERCETCTL: Final = (sys.executable, "-m", "tercet.net.cli.ctl")
+_TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
 _NAME_PATTERN: Final = "????????T??????Z.db"
 _SNAPSHOTS_MAX: Final = 48
 #: A member needs this multiple of its quota, and space for its log (docs/storage.md).

@@ -32,6 +32,8 @@ from tempfile import TemporaryFile
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from tercet.net.common.python_command import python_command
+
 from ...engine import escape_guard
 from ...engine.origins import is_infrastructure, is_internal
 from ...engine.seeds import current_run_loop
@@ -246,7 +248,7 @@ def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> Non
     # The supervisor needs only the standard library. The options -I and -S make Python ignore its environment
     # variables and all installed packages.
     launcher = Popen(
-        [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
+        python_command("-I", "-S", supervisor.__file__, *map(str, arguments)),
         stdin=DEVNULL,
         stdout=DEVNULL,
         stderr=DEVNULL,
