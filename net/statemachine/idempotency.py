@@ -18,9 +18,10 @@ The leader keeps no index of its own, so a new leader does no work that grows wi
 
 from __future__ import annotations
 
+from collections import deque
 from hashlib import blake2b
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -34,7 +35,7 @@ from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
 from .versions import stored_result_for
 
-#: A key expires this much replicated time after its first use.
+#: A key lasts this long after its first use, both in replicated time and on the leader's monotonic clock.
 RETENTION_SECONDS: Final = 86_400  # Fixed: part of the API.
 #: Beyond this number of keys of one user for one state machine, the oldest expires early.
 KEYS_MAX: Final = 200_000
@@ -42,6 +43,8 @@ KEYS_MAX: Final = 200_000
 OUTCOME_BYTES_MAX: Final = 64 << 20
 #: Keys that expire, or lose their outcomes, in one step.
 _STEP_KEYS: Final = 500
+#: A ``RetentionClock`` keeps this many samples, one for each minute.
+_SAMPLES_PER_RETENTION: Final = 1440
 # The suffixes of the groups in the table above.
 _USERS: Final = "/key-users"
 _RECORDS: Final = "/keys"
@@ -74,6 +77,43 @@ class _Record(msgspec.Struct, array_like=True):
     arguments: bytes  # their hash
     outcome: bytes | Failure | None  # None: dropped
     version: int = 0  # of the class that has run the command; 0: unknown
+
+
+class _Sample(NamedTuple):
+    monotonic: float
+    elapsed: float  # the replicated time had reached this by then
+
+
+class RetentionClock:
+    """Measures the age of keys on one member's monotonic clock. It is not replicated.
+
+    The replicated time jumps with the wall clocks, so it cannot prove that a key is old. Each member
+    therefore remembers when it has seen which replicated time. After a restart it cannot tell an outage from
+    a jump, so it counts the age of all earlier keys from then.
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[_Sample] = deque()  # within the retention, oldest first
+        self._cutoff = -inf  # the replicated time of the last sample that has left the retention
+
+    def observe(self, elapsed: float, monotonic: float) -> None:
+        """Record that this member has applied an entry with the replicated time ``elapsed``."""
+        samples = self._samples
+        interval = RETENTION_SECONDS / _SAMPLES_PER_RETENTION
+        if samples and samples[-1].monotonic // interval == monotonic // interval:
+            samples.pop()  # its keys expire with those of the new sample
+        else:
+            self._advance(monotonic)
+        samples.append(_Sample(monotonic, elapsed))
+
+    def cutoff(self, elapsed: float, monotonic: float) -> float:
+        """Given the current times, return the replicated time up to which keys have expired, or ``-inf``."""
+        self._advance(monotonic)
+        return min(self._cutoff, elapsed - RETENTION_SECONDS)
+
+    def _advance(self, monotonic: float) -> None:
+        while self._samples and self._samples[0].monotonic + RETENTION_SECONDS <= monotonic:
+            self._cutoff = self._samples.popleft().elapsed
 
 
 class KeyedCall:
@@ -149,8 +189,8 @@ class IdempotencyKeys:
         self._store_usage(call.user_hash, usage)
         return written_bytes
 
-    def expire(self, now: float) -> bool:
-        """Delete the keys that have expired, up to a limit on their number and on the size of their outcomes.
+    def expire(self, cutoff: float) -> bool:
+        """Delete the keys first used by ``cutoff``, up to a limit on their number and their outcomes' size.
 
         Return True if the limit was reached, so that the caller should call this again.
         """
@@ -160,7 +200,7 @@ class IdempotencyKeys:
         for user_hash in list(self._rows[self._users_group]):
             usage = self._load_usage(user_hash)
             deleted_keys_before = deleted_keys
-            while not is_limit_reached and self._has_expired_key(user_hash, usage, now):
+            while not is_limit_reached and self._has_expired_key(user_hash, usage, cutoff):
                 deleted_bytes += self._delete_oldest_key(user_hash, usage)
                 deleted_keys += 1
                 is_limit_reached = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
@@ -171,12 +211,12 @@ class IdempotencyKeys:
                 break
         return is_limit_reached
 
-    def _has_expired_key(self, user_hash: bytes, usage: _Usage, now: float) -> bool:
+    def _has_expired_key(self, user_hash: bytes, usage: _Usage, cutoff: float) -> bool:
         """Return whether the oldest key of a user has expired."""
         if usage.key_count <= 0:
             return False
         oldest = self._load_record(_record_key(user_hash, usage.oldest))
-        return oldest.time + RETENTION_SECONDS <= now
+        return oldest.time <= cutoff
 
     def _load_usage(self, user_hash: bytes) -> _Usage:
         data = self._rows[self._users_group].get(user_hash)
@@ -250,6 +290,19 @@ def check_imported_key_row(group_suffix: str, key: bytes, value: bytes) -> None:
         _check_imported_usage(key, msgspec.msgpack.decode(value, type=_Usage))
     elif group_suffix == _RECORDS:
         _check_imported_record(msgspec.msgpack.decode(value, type=_Record))
+
+
+def shift_imported_key_row(group_suffix: str, value: bytes, shift_difference: float) -> bytes:
+    """Return a checked row of an import, with ``shift_difference`` seconds added to the time of a key.
+
+    After a reset of its time, a cluster's ``Time.elapsed`` is ahead, so imported keys would seem old.
+    A negative difference is ignored, because a key may date from before the jump of the other cluster's time.
+    """
+    if group_suffix == _RECORDS and 0 < shift_difference < inf:
+        record = msgspec.msgpack.decode(value, type=_Record)
+        record.time += shift_difference
+        return msgspec.msgpack.encode(record)
+    return value
 
 
 def _check_imported_usage(user_hash: bytes, usage: _Usage) -> None:

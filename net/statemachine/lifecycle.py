@@ -28,7 +28,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from .codec import encode
 from .compatibility import Candidate, contents_of, why_unreadable
 from .fingerprints import reset_attempts
-from .idempotency import check_imported_key_row
+from .idempotency import check_imported_key_row, shift_imported_key_row
 from .layout import (
     COMPLETED,
     EVENTS,
@@ -575,7 +575,7 @@ def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
     because it fails only the calls that read it.
 
     Args:
-        shift_difference: The seconds to add to the due time of a timer; see ``_imported_timer``.
+        shift_difference: The seconds to add to the time of a timer or a key; see ``_imported_timer``.
     """
     try:
         if row.group == TIMERS:
@@ -583,7 +583,7 @@ def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
         if row.group == SUBSCRIPTIONS:
             return _imported_subscription(row)
         _check_row_is_decodable(row)
-        return row.value
+        return shift_imported_key_row(row.group, row.value, shift_difference)
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid_argument(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
 

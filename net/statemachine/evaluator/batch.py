@@ -54,6 +54,7 @@ class Batch(msgspec.Struct):
     free_bytes: float  # bytes by which the database may grow
     requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
     activations: Sequence[Definition]  # the classes to make active
+    key_cutoff: float  # idempotency keys up to this value of ``Time.elapsed`` have expired
     started: int = 0  # how many of the requests the evaluation has reached
     size: int = 0  # bytes of writes and results so far
     is_closed: bool = False  # the entry takes no further call

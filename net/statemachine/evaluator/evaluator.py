@@ -126,7 +126,7 @@ class Evaluator:
         sessions = self._sessions
         sessions.expire(now)
         if now >= self._next_key_expiry:
-            self._expire_idempotency_keys(now)
+            self._expire_idempotency_keys(now, batch.key_cutoff)
 
         for definition in batch.activations:  # newly deployed classes
             yield from self._activate(batch, definition)
@@ -173,10 +173,10 @@ class Evaluator:
         """Return the payload of the next log entry, as ``EntryBuilder.take`` describes."""
         return self._entry.take(term, number, auth_revision)
 
-    def _expire_idempotency_keys(self, now: float) -> None:
+    def _expire_idempotency_keys(self, now: float, cutoff: float) -> None:
         """Delete a bounded number of expired idempotency keys, and schedule the next deletion."""
         for name in sorted(self._served):
-            has_reached_limit = IdempotencyKeys(self._rows, name).expire(now)
+            has_reached_limit = IdempotencyKeys(self._rows, name).expire(cutoff)
             if has_reached_limit:
                 self._next_key_expiry = now  # the next entry continues
                 return

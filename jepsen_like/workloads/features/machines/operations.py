@@ -308,11 +308,11 @@ def _schema_without_row_summary(exported: rpc.ExportResponse) -> bytes:
 
 def _comparable_rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
     """Return the group, key and value of each row of an export, as far as an import must preserve them."""
-    # After a reset of the replicated time, an import adjusts each timer's due time, so omit those values.
-    are_timers_adjusted = was_time_reset(feature)
+    # After a reset of the replicated time, an import adjusts the times of timers and keys, so omit those.
+    are_times_adjusted = was_time_reset(feature)
     rows = []
     for row in exported.rows:
-        may_have_changed = are_timers_adjusted and row.group == TIMERS
+        may_have_changed = are_times_adjusted and row.group in (TIMERS, "/keys")
         value = b"" if may_have_changed else row.value
         rows.append((row.group, row.key, value))
     return rows

@@ -20,6 +20,7 @@ from tercet.net.statemachine.definition import Definition, definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch, Progress
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
+from tercet.net.statemachine.idempotency import RETENTION_SECONDS
 from tercet.net.statemachine.layout import Time
 from tercet.net.statemachine.requests import Action, Calls, Request
 from tercet.net.world import InlineUserCode
@@ -66,7 +67,8 @@ class Harness:
 
     def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
         """Evaluate and apply one entry."""
-        batch = Batch(Time(self.time, self.evaluator.time.shift), 0.0, self.room, requests, activations or [])
+        time = Time(self.time, self.evaluator.time.shift)
+        batch = Batch(time, 0.0, self.room, requests, activations or [], self.time - RETENTION_SECONDS)
         job, outcome = self.evaluator.evaluate(batch), None
         with suppress(StopIteration), localcontext():
             while True:
