@@ -128,7 +128,11 @@ class RotatingFile:
         backup = f"{stem}-{shown:%Y-%m-%dT%H-%M-%S}.{shown.microsecond // 1000:03d}{extension}"
         os.rename(self._path, backup)
         old_descriptor = self._descriptor
-        self._open()
+        try:
+            self._open()
+        except OSError:  # such as a lack of descriptors; the next attempt needs the file under its name
+            os.rename(backup, self._path)
+            raise
         os.close(old_descriptor)
         if self._rotation.compress:
             _compress(backup)

@@ -113,3 +113,18 @@ async def test_port_is_shared_only_with_reuse_port() -> None:
         await RealNetwork().listen("127.0.0.1", port)
     first.close()
     second.close()
+
+
+def test_rotation_resumes_after_a_lack_of_descriptors(tmp_path: Path) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(24, "Too many open files")
+
+    path = tmp_path / "etcd.log"
+    file = RotatingFile(str(path), Rotation(maxsize=1), lambda: datetime.now(UTC))
+    file.write(bytes(1 << 20))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "open", fail)
+        file.write(b"during")
+    file.write(b"after")
+    file.close()
+    assert path.read_bytes() == b"after"
