@@ -67,13 +67,14 @@ from .server.parts import MemberParts
 from .server.replica_metrics import replica_samples
 from .server.services import Services
 from .server.v2.router import V2Router
-from .startup.identity_file import Cause, Exclusion, Join, Stage, read_identity, update_identity
+from .startup.identity_file import Cause, Exclusion, Join, Stage, end_join, read_identity, update_identity
 from .startup.migrate import adopt_etcd_directory
 from .startup.peers_file import StoredPeers, write_peers
 from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
+from .storage.descriptor_wait import offload_with_descriptors
 from .storage.space_alarm import SpaceAlarmMonitor
 from .telemetry.advising_probe import with_complete_advice
 from .telemetry.flight_recorder import FlightRecorder
@@ -236,7 +237,7 @@ class _StartedOnceVoter:
 
     def __init__(self, world: World, data_dir: str, task_status: trio.TaskStatus[RunningMember]) -> None:
         self._world = world
-        self._end_join = partial(update_identity, world.disk, data_dir, join=None)
+        self._end_join = partial(end_join, world.disk, data_dir)
         self._task_status = task_status
         self._running: Future[RunningMember] = Future()
 
@@ -248,7 +249,7 @@ class _StartedOnceVoter:
         running = await self._running.wait()
         await running.ready.wait()
         if not running.replica.is_stopping:  # a removed learner is no learner either
-            await self._world.disk.offload(self._end_join)
+            await offload_with_descriptors(self._world, self._end_join)
             self._task_status.started(running)
 
 

@@ -77,5 +77,15 @@ def update_identity(disk: Disk, data_dir: str, **changes: object) -> None:
     stored = read_identity(disk, data_dir)
     updated = msgspec.structs.replace(stored, **changes)
     if updated != stored:
-        disk.make_dirs(posixpath.join(data_dir, "member"))
-        disk.write_atomic(posixpath.join(data_dir, "member", "identity"), msgspec.json.encode(updated))
+        _write(disk, data_dir, updated)
+
+
+def end_join(disk: Disk, data_dir: str) -> None:
+    """Record durably that this node has joined. Blocks and raises as a read does, and may be repeated."""
+    # Always write: an earlier attempt may have replaced the file, but failed to open and sync its directory.
+    _write(disk, data_dir, msgspec.structs.replace(read_identity(disk, data_dir), join=None))
+
+
+def _write(disk: Disk, data_dir: str, identity: StoredIdentity) -> None:
+    disk.make_dirs(posixpath.join(data_dir, "member"))
+    disk.write_atomic(posixpath.join(data_dir, "member", "identity"), msgspec.json.encode(identity))

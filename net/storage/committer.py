@@ -53,6 +53,7 @@ from ..common.work import Wait, WorkReport
 from ..replica.fitness import Problem
 from ..replica.replica import Replica
 from ..world import Backend, BackendView, Change, Clock, World, stall
+from .descriptor_wait import offload_with_descriptors
 from .disk_space import SpaceMonitor
 from .quota import DEFAULT_QUOTA_BYTES
 from .record_chunks import ChunkCommit, ValueReader
@@ -491,7 +492,9 @@ class Committer:
             await disk.offload(self._remove_staging_files)
             self._has_discarded_snapshot = False
             self.space.temporary_files.discard("snapshot")
-            received = await disk.offload(partial(self._open_backend, f"{self._path}.new"))
+            received = await offload_with_descriptors(
+                self._world, partial(self._open_backend, f"{self._path}.new")
+            )
             self.space.temporary_files.add("snapshot")
             return received
 
@@ -552,11 +555,11 @@ class Committer:
         disk = self._world.disk
         await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
         await stall(self._world, self._world.probe.point("committer.install.renamed"))
-        await disk.offload(partial(disk.sync_dir, self._directory))
+        await offload_with_descriptors(self._world, partial(disk.sync_dir, self._directory))
         await stall(self._world, self._world.probe.point("committer.install.durable"))
         await disk.offload(self._remove_staging_files)
         await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
-        self.backend = await disk.offload(partial(self._open_backend, self._path))
+        self.backend = await offload_with_descriptors(self._world, partial(self._open_backend, self._path))
 
     def close(self) -> None:
         """Close the backend."""

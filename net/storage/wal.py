@@ -3,7 +3,8 @@
 ``core.wal`` defines the format. This module opens the directory, recovers the log, and appends with one write
 and one fsync per record. Invariant: at most one record is unsynced at any time, which makes a torn tail
 distinguishable from corruption. After a failed write or fsync the file's content is unknown, so all later
-appends fail and the member stops; the next start recovers what was persisted.
+appends fail and the member stops; the next start recovers what was persisted. A lack of file
+descriptors only delays an append (``descriptor_wait``).
 
 Layout: ``<sequence>-<first index>.wal`` and ``lock`` in ``<data dir>/member/wal`` or in ``--wal-dir``.
 Segments are deleted oldest first once the backend covers their entries (``release``). Each segment starts
@@ -40,6 +41,7 @@ from tercet.core.wal import (
 from ..config.member_config import default_wal_dir
 from ..telemetry.metrics import histogram_of
 from ..world import DiskFile, DiskLock, IoWaker, World, stall
+from .descriptor_wait import offload_with_descriptors
 
 #: Small records are followed by zeros up to a multiple of this size, so that later fsyncs need not convert
 #: preallocated blocks (5 KB records on ext4: 150 instead of 200 µs per fsync).
@@ -317,7 +319,7 @@ class Storage:
                 await disk.offload(partial(disk.remove, path))
                 await stall(self._world, self._world.probe.point("wal.release.removed"))
                 # Sync after each deletion, so that a crash leaves no gap between segments.
-                await disk.offload(partial(disk.sync_dir, self._directory))
+                await offload_with_descriptors(self._world, partial(disk.sync_dir, self._directory))
                 self._world.probe.log("info", "released a WAL segment", path=path)
         except OSError as problem:
             raise self._fail(problem) from problem
@@ -442,14 +444,14 @@ class Storage:
     async def _create_segment(self, path: str, header: SegmentHeader) -> DiskFile:
         """Create an empty segment, and return it open. It gets its name only once its header is durable."""
         disk = self._world.disk
-        file = await disk.offload(partial(disk.open, path + ".tmp", create=True))
+        file = await offload_with_descriptors(self._world, partial(disk.open, path + ".tmp", create=True))
         try:
             await disk.offload(partial(file.allocate, header.capacity))
             await file.persist(0, encode_header(header))
             self._world.probe.point("wal.rotate.written")
             await disk.offload(partial(disk.rename, path + ".tmp", path))
             self._world.probe.point("wal.rotate.renamed")
-            await disk.offload(partial(disk.sync_dir, self._directory))
+            await offload_with_descriptors(self._world, partial(disk.sync_dir, self._directory))
         except BaseException:
             file.close()
             raise

@@ -226,6 +226,8 @@ net/storage/committer.py:
   Committer._tail_base_index: The newest commit always ends the search.
   gc_paused: The simulator has already disabled the garbage collector.
   Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
+net/storage/descriptor_wait.py:
+  offload_with_descriptors: Nothing limits the descriptors of a simulated member.
 net/storage/record_chunks.py:
   ValueReader.fetch: Every stored record is in a chunk.
   ValueReader._scan: Rows are lost only on copies of a disk, which are read but do not serve or commit.
