@@ -304,6 +304,8 @@ class PlainIoWaker(Waker):
 
 #: A backend change: (bucket, key, value). A value of None deletes the key, which need not exist.
 Change: TypeAlias = tuple[str, bytes, "bytes | None"]
+#: A row of a view: (bucket, key, value). The value is valid until the view is closed.
+BorrowedRow: TypeAlias = tuple[str, bytes, "bytes | memoryview"]
 
 
 #: Returns a context within which no commit of a backend runs, such as one that holds the owner's lock.
@@ -326,8 +328,13 @@ class BackendView(Protocol):
             limit: Maximum number of rows; 0 means no limit.
         """
 
-    def buckets(self) -> tuple[str, ...]:
-        """Return the sorted names of the non-empty buckets."""
+    def rows(self) -> Iterator[BorrowedRow]:
+        """Iterate lazily over all rows, sorted by bucket and key, and verify the whole backend.
+
+        Raises:
+            Corruption: A row is damaged or missing, or ``get`` would not find it. The rows are known to be
+                complete only when the iteration has ended.
+        """
 
     def close(self) -> None:
         """Release the snapshot. Idempotent."""
@@ -453,7 +460,8 @@ class Disk(Protocol):
     def write_atomic(self, path: str, data: bytes) -> None:
         """Replace a file atomically and durably: write a temporary file, sync, rename, sync the directory."""
 
-    def open(self, path: str, *, create: bool = False) -> DiskFile: ...
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> DiskFile:
+        """Open a file. With ``read_only``, its disk need not be writable, and the caller must not write."""
 
     def open_backend(self, path: str, *, quota_bytes: int = 0) -> Backend:
         """Open a backend, creating it durably if needed. The caller ensures exclusive access (``lock``).

@@ -13,6 +13,7 @@ import _thread
 import errno
 import os
 import socket
+import struct
 import sys
 import threading
 import time
@@ -185,17 +186,21 @@ def has_record_lock(path: str) -> bool:
     """Return whether the file exists and another process has locked its first byte."""
     require_unix("a data directory")
     try:
-        descriptor = os.open(path, os.O_RDWR)
+        descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
         return False
+    # Query the lock, because taking it needs a writable file. The fields are those of ``struct flock``.
+    if sys.platform == "linux":
+        query = struct.pack("hhqqi4x", _fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
+        type_offset = 0
+    else:  # macOS and the BSDs
+        query = struct.pack("qqihh8x", 0, 1, 0, _fcntl.F_WRLCK, os.SEEK_SET)
+        type_offset = struct.calcsize("qqi")
     try:
-        # Test by taking the lock. Closing the descriptor releases it again.
-        _fcntl.lockf(descriptor, _fcntl.LOCK_EX | _fcntl.LOCK_NB, 1)
-    except (BlockingIOError, PermissionError):
-        return True
+        [lock_type] = struct.unpack_from("h", _fcntl.fcntl(descriptor, _fcntl.F_GETLK, query), type_offset)
     finally:
         os.close(descriptor)
-    return False
+    return bool(lock_type != _fcntl.F_UNLCK)
 
 
 @contextmanager

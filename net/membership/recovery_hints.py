@@ -17,11 +17,13 @@ from tercet.core.backend_schema import load_members
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption, InconsistentData
 from tercet.core.members import MemberView
+from tercet.core.mvcc.incremental import finish
 
 from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..config.command_line import settings_of
 from ..config.goflags.parser import FlagError
 from ..config.member_config import MemberConfig
+from ..storage.verification import verify_in_steps
 from ..storage.wal import StorageFailed
 from ..world import BackendView, Disk
 from .bootstrap import AlreadyStarted
@@ -56,7 +58,7 @@ class _BackendSummary(NamedTuple):
 
     revision: int
     members: tuple[MemberView, ...]
-    intact: bool  # every row passed its checksum
+    intact: bool  # no row is damaged or missing
 
 
 class _Launch(NamedTuple):
@@ -188,12 +190,9 @@ def _inspect_backend(disk: Disk, path: str) -> _BackendSummary | None:
         backend.close()
 
 
-def _is_intact(rows: BackendView) -> bool:
-    """Read every row, and return whether all of them pass their checksums."""
+def _is_intact(view: BackendView) -> bool:
     try:
-        for bucket in rows.buckets():
-            for _ in rows.scan(bucket):
-                pass
+        finish(verify_in_steps(view))
     except (OSError, Corruption):
         return False
     return True

@@ -427,15 +427,14 @@ class _Transfer:
         rows: list[Row] = []
         number = 0
         size = 0
-        for bucket in self._view.buckets():
-            for key, value in self._view.scan(bucket):
-                rows.append((bucket, key, bytes(value)))
-                size += len(key) + len(value)
-                if size >= CHUNK_BYTES:
-                    yield self._make_chunk(number, rows, size)
-                    number += 1
-                    rows = []
-                    size = 0
+        for bucket, key, value in self._view.rows():
+            rows.append((bucket, key, bytes(value)))
+            size += len(key) + len(value)
+            if size >= CHUNK_BYTES:
+                yield self._make_chunk(number, rows, size)
+                number += 1
+                rows = []
+                size = 0
         if rows:
             yield self._make_chunk(number, rows, size)
 

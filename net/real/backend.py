@@ -18,6 +18,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
+from itertools import islice
 from struct import Struct as Layout
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
@@ -29,7 +30,7 @@ from tercet.core.errors import Corruption
 
 from ..common import portable
 from ..common.descriptors import close_number_on_fork, delaying_forks
-from ..world import Change, StepGuard
+from ..world import BorrowedRow, Change, StepGuard
 from .thread_pool import DiskThreads
 
 T = TypeVar("T")
@@ -70,6 +71,8 @@ def _translating_errors(path: str) -> Iterator[None]:
         ) from error
     except (
         lmdb.CorruptedError,
+        lmdb.CursorFullError,
+        lmdb.IncompatibleError,
         lmdb.InvalidError,
         lmdb.PageNotFoundError,
         lmdb.VersionMismatchError,
@@ -143,11 +146,13 @@ class _Sizes(NamedTuple):
 class _Environment:
     """A reference-counted LMDB environment."""
 
-    def __init__(self, path: str, on_damage: OnDamage | None, map_size: int) -> None:
+    def __init__(
+        self, path: str, on_damage: OnDamage | None, map_size: int, *, read_only: bool = False
+    ) -> None:
         self.path = path
         with delaying_forks():
             candidates = _next_descriptors()
-            self.handle = _open_lmdb(path, map_size)
+            self.handle = _open_lmdb(path, map_size, read_only=read_only)
             self._on_fork = _keep_from_children(path, candidates)
         #: The largest file for which the map still has its margins; the inverse of ``map_bytes``.
         self.size_limit = (int(self.handle.info()["map_size"]) - _MAP_MARGIN_BYTES) * 4 // 5
@@ -160,6 +165,9 @@ class _Environment:
         with _translating_errors(self.path), self.handle.begin():
             needed = (int(self.handle.info()["last_pgno"]) + 1) * int(self.handle.stat()["psize"])
         if os.path.getsize(self.path) < needed:
+            if not os.access(self.path, os.W_OK):
+                problem = "the file ends before its last page: copy it to a writable disk, and use the copy"
+                raise OSError(errno.EROFS, problem, self.path)
             os.truncate(self.path, needed)
 
     def verified_value(self, key: bytes, stored: memoryview) -> memoryview:
@@ -179,6 +187,11 @@ class _Environment:
                 f"the database {self.path} is damaged: a row of {bucket.decode(errors='replace')!r} "
                 f"({key_in_bucket.hex()}) does not match its checksum"
             ) from None
+
+    def report_misplaced_row(self) -> None:
+        """Raise ``Corruption``, unless the reader accepts damage."""
+        if self._on_damage is None:
+            raise _order_error(self.path)
 
     def release(self) -> None:
         """Drop a reference, and close the environment if it was the last one."""
@@ -267,27 +280,42 @@ class _View:
         verified_value = self._environment.verified_value
         end_key = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
         with _translating_errors(self._path), self._transaction.cursor() as cursor:
-            has_row = cursor.set_range(_full_key(bucket, start))
-            count = 0
-            while has_row and not (limit and count >= limit):
-                key = bytes(cursor.key())
+            if not cursor.set_range(_full_key(bucket, start)):
+                return  # an iteration would restart at the first row
+            prefix_bytes = len(name) + len(_NAME_END)
+            for borrowed_key, stored in islice(cursor, limit or None):
+                key = borrowed_key.tobytes()
                 if key >= end_key:
                     return
-                yield key[len(name) + 1 :], bytes(verified_value(key, cursor.value()))
-                count += 1
-                has_row = cursor.next()
+                yield key[prefix_bytes:], verified_value(key, stored).tobytes()
 
-    def buckets(self) -> tuple[str, ...]:
-        """Return the sorted names of the buckets that have rows, reading one row of each."""
+    def rows(self) -> Iterator[BorrowedRow]:
+        """Yield all rows, and verify their checksums, order and number, and the tree that leads to them.
+
+        With ``on_damage``, only a wrong number or an error of LMDB raises ``Corruption``.
+        """
         self._check_open()
-        names: list[str] = []
+        environment = self._environment
+        assert environment is not None
         with _translating_errors(self._path), self._transaction.cursor() as cursor:
-            has_row = cursor.first()
-            while has_row:
-                name = bytes(cursor.key()).partition(_NAME_END)[0]
-                names.append(name.decode())
-                has_row = cursor.set_range(name + _AFTER_NAME_END)
-        return tuple(sorted(names))
+            expected_count = self._transaction.stat()["entries"]
+            count = 0
+            previous_key = b""
+            for borrowed_key, stored in cursor:
+                full_key = borrowed_key.tobytes()
+                value = environment.verified_value(full_key, stored)
+                # The cursor ignores the keys in branch pages, which have no checksum. If one is damaged, all
+                # rows are intact, but lookups and the starts of scans go to the wrong page.
+                if full_key <= previous_key or self._transaction.get(full_key) is None:
+                    environment.report_misplaced_row()
+                previous_key = full_key
+                count += 1
+                bucket, _, key = full_key.partition(_NAME_END)
+                yield bucket.decode("utf-8", "replace"), key, value
+        if count != expected_count:
+            raise Corruption(
+                f"the database {self._path} is damaged: it has {count} rows instead of {expected_count}"
+            )
 
     def close(self) -> None:
         environment = self._environment
@@ -345,7 +373,7 @@ class _Copy:
             is_complete = self._append_rows(source, target)
         # With a damaged key, the cursor may have skipped rows.
         if is_complete and self.environment.row_count() != self._original.row_count():
-            raise self._order_error()
+            raise _order_error(self._original.path)
         return is_complete
 
     def _update_stale_rows(self, source: lmdb.Transaction, target: lmdb.Transaction) -> None:
@@ -370,14 +398,15 @@ class _Copy:
                 stored = cursor.value()
                 is_in_order = target.put(self._last_key, stored, append=True)
                 if not is_in_order:
-                    raise self._order_error()
+                    raise _order_error(self._original.path)
                 budget_bytes -= max(len(stored), _ROW_BYTES_MIN)
                 has_row = cursor.next()
         return not has_row
 
-    def _order_error(self) -> Corruption:
-        """Return the error for a damaged key, after which the copy would silently lack rows."""
-        return Corruption(f"the database {self._original.path} is damaged: its keys are out of order")
+
+def _order_error(path: str) -> Corruption:
+    """Return the error for a damaged key, after which a reader would silently miss rows."""
+    return Corruption(f"the database {path} is damaged: its keys are out of order")
 
 
 class RealBackend:
@@ -388,21 +417,29 @@ class RealBackend:
         on_damage: Called with the bucket and key of a corrupt row, which is then returned as is. If None, a
             corrupt row raises ``Corruption``.
         quota_bytes: See ``map_bytes``.
+        read_only: Open an existing file, whose disk need not be writable. Commits raise ``OSError``.
     """
 
     def __init__(
-        self, path: str, threads: DiskThreads, on_damage: OnDamage | None = None, *, quota_bytes: int = 0
+        self,
+        path: str,
+        threads: DiskThreads,
+        on_damage: OnDamage | None = None,
+        *,
+        quota_bytes: int = 0,
+        read_only: bool = False,
     ) -> None:
         """Open the file, or create it. Raises ``Corruption`` and ``OSError`` as in ``Disk.open_backend``."""
         portable.require_unix("a data directory")
         self._path = path
         self._threads = threads
         self._quota_bytes = quota_bytes
-        _remove_defrag_files(path)  # of an interrupted defragmentation or creation
-        if not os.path.exists(path):
-            _create_empty_file(path)
+        if not read_only:
+            _remove_defrag_files(path)  # of an interrupted defragmentation or creation
+            if not os.path.exists(path):
+                _create_empty_file(path)
         self._on_damage = on_damage
-        self._environment = _Environment(path, on_damage, map_bytes(path, quota_bytes))
+        self._environment = _Environment(path, on_damage, map_bytes(path, quota_bytes), read_only=read_only)
         self._latest_view = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
@@ -613,12 +650,14 @@ def _keep_from_children(path: str, candidates: list[int]) -> ExitStack:
     return registrations
 
 
-def _open_lmdb(path: str, size: int) -> lmdb.Environment:
+def _open_lmdb(path: str, size: int, *, read_only: bool = False) -> lmdb.Environment:
     """Open an LMDB file with a map of ``size`` bytes, or a smaller one if the processor requires it."""
+    # A reader registers in the lock file if it can, so that a member that starts meanwhile keeps its pages.
+    lock = not read_only or os.access(f"{path}-lock", os.W_OK)
     while True:
         try:
             with _translating_errors(path):
-                return lmdb.open(path, subdir=False, map_size=size, mode=0o600)
+                return lmdb.open(path, subdir=False, map_size=size, mode=0o600, readonly=read_only, lock=lock)
         except OSError as error:  # some processors have less address space than the default map needs
             if error.errno != errno.ENOMEM or _is_address_space_limited() or size <= _MAP_BYTES_MIN:
                 raise
@@ -650,9 +689,9 @@ def verify_checksum(key: bytes, stored: memoryview) -> memoryview:
     Raises:
         ChecksumError: The key or value is corrupt.
     """
-    if len(stored) < _HEAD.size or stored[0] != _MARK:
+    if len(stored) < CHECKSUM_BYTES or stored[0] != _MARK:
         raise ChecksumError
-    value = stored[_HEAD.size :]
+    value = stored[CHECKSUM_BYTES:]
     _, checksum = _HEAD.unpack_from(stored)
     if google_crc32c.extend(google_crc32c.value(key), value) != checksum:
         raise ChecksumError

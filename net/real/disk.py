@@ -238,8 +238,10 @@ class RealDisk:
         self.sync_dir(os.path.dirname(path))
 
     @delaying_forks()
-    def open(self, path: str, *, create: bool = False) -> RealFile:
-        flags = os.O_RDWR | (os.O_CREAT if create else 0)
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> RealFile:
+        if read_only and os.path.isdir(self._resolve(path)):  # the kernel rejects it only for writing
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+        flags = (os.O_RDONLY if read_only else os.O_RDWR) | (os.O_CREAT if create else 0)
         return self._file_class(path, portable.open_file(self._resolve(path), flags), self._threads)
 
     def open_backend(self, path: str, *, quota_bytes: int = 0) -> RealBackend:

@@ -104,7 +104,7 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
     if config.wal_dir and disk.exists(config.wal_dir):
         raise RestoreError(f'wal-dir "{config.wal_dir}" exists')
     try:
-        file = disk.open(snapshot_path)
+        file = disk.open(snapshot_path, read_only=True)
     except FileNotFoundError:
         raise RestoreError(f"open {snapshot_path}: no such file or directory") from None
     try:

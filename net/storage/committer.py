@@ -52,11 +52,12 @@ from ..common.wakeup import Waker
 from ..common.work import Wait, WorkReport
 from ..replica.fitness import Problem
 from ..replica.replica import Replica
-from ..world import Backend, BackendView, Change, Clock, World, stall
+from ..world import Backend, BackendView, BorrowedRow, Change, Clock, World, stall
 from .descriptor_wait import offload_with_descriptors
 from .disk_space import SpaceMonitor
 from .quota import DEFAULT_QUOTA_BYTES
 from .record_chunks import ChunkCommit, ValueReader
+from .verification import verify_backend
 from .views import OpenViews
 from .wal import Storage, failure
 
@@ -115,7 +116,7 @@ class Committer:
     PENDING_WORK = ("_busy", "_staging", "_has_discarded_snapshot", "_compaction_waiters", "machine.purging")
 
     def __init__(self, world: World, data_dir: str, storage: Storage, limits: CommitterConfig) -> None:
-        """Open the backend and load the state from it.
+        """Open the backend, verify it, and load the state from it.
 
         Raises:
             Corruption: The backend is corrupt.
@@ -154,6 +155,7 @@ class Committer:
         self._remove_staging_files()
         self.backend: Backend = self._open_backend(self._path)
         try:
+            verify_backend(self.backend)
             with gc_paused(self._world):
                 loaded = load_machine(self.backend)
             self._use_loaded_state(loaded)
@@ -184,6 +186,8 @@ class Committer:
         row = view.get(META_BUCKET, META_KEY)
         if row is None:
             view.close()
+            if self.meta.index:
+                raise Corruption(f"the database {self._path} is damaged: its meta row is missing")
             raise OSError("nothing has been written yet")
         return decode_meta(row).configuration, view
 
@@ -1017,8 +1021,8 @@ class _TrackedView:
     ) -> Iterator[tuple[bytes, bytes]]:
         return self._view.scan(bucket, start, end, limit)
 
-    def buckets(self) -> tuple[str, ...]:
-        return self._view.buckets()
+    def rows(self) -> Iterator[BorrowedRow]:
+        return self._view.rows()
 
     def close(self) -> None:
         self._view.close()

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import posixpath
 
-from tercet.core.data_format import DATA_FORMAT, UNRECORDED_BUILD, check_format, missing_format
+from tercet.core.data_format import (
+    DATA_FORMAT,
+    UNRECORDED_BUILD,
+    UnsupportedFormat,
+    check_format,
+    missing_format,
+)
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal.format import check_segment_format
 
@@ -40,6 +46,12 @@ def check_directory(world: World, data_dir: str, wal_dir: str = "") -> None:
     disk = world.disk
     if disk.exists(_format_path(data_dir)):
         version, build = _read(disk, data_dir)
+        if build == world.build and version.strip() != b"%d" % DATA_FORMAT:
+            # The repair is safe, because the WAL and the backend record their own versions.
+            raise UnsupportedFormat(
+                f"{_format_path(data_dir)} is damaged: it names this build ({build}), but not its format "
+                f"version. Check the disk, and change the first line of the file to {DATA_FORMAT}"
+            )
         check_format(
             version,
             f"the data directory {data_dir}",
@@ -56,7 +68,7 @@ def check_directory(world: World, data_dir: str, wal_dir: str = "") -> None:
 
 
 def _check_segment(disk: Disk, path: str) -> None:
-    file = disk.open(path)
+    file = disk.open(path, read_only=True)
     try:
         check_segment_format(path, file.read_at(0, HEADER_BYTES))
     finally:

@@ -10,11 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Final
+from typing import Final, TypeVar
 
 from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW
 
-from ..world import BackendView, Probe
+from ..world import BackendView, BorrowedRow, Probe
+
+T = TypeVar("T")
 
 _REASON: Final = SNAPSHOT_TOO_SLOW.message.removeprefix("etcdserver: ")
 
@@ -118,14 +120,16 @@ class _RevocableView:
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
+        return self._until_revoked(self._view.scan(bucket, start, end, limit))
+
+    def _until_revoked(self, rows: Iterator[T]) -> Iterator[T]:
         self._check_not_revoked()
-        for row in self._view.scan(bucket, start, end, limit):
+        for row in rows:
             yield row
             self._check_not_revoked()  # the cursor must not advance in a closed transaction
 
-    def buckets(self) -> tuple[str, ...]:
-        self._check_not_revoked()
-        return self._view.buckets()
+    def rows(self) -> Iterator[BorrowedRow]:
+        return self._until_revoked(self._view.rows())
 
     def close(self) -> None:
         self._view.close()

@@ -22,7 +22,7 @@ from itertools import chain, islice
 from typing import Final
 from zlib import crc32
 
-from tercet.net.world import Change, StepGuard
+from tercet.net.world import BorrowedRow, Change, StepGuard
 
 from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State, bytes_in_use
 from .disk import SimDisk
@@ -74,9 +74,10 @@ class _View:
             if self._state is None:
                 raise OSError(errno.EIO, "the scan has outlived its transaction")
 
-    def buckets(self) -> tuple[str, ...]:
-        state = self._open_state()
-        return tuple(name for name in sorted(state) if state[name].rows)
+    def rows(self) -> Iterator[BorrowedRow]:
+        for bucket in sorted(self._open_state()):
+            for key, value in self.scan(bucket):
+                yield bucket, key, value
 
     def close(self) -> None:
         self._state = None

@@ -222,7 +222,7 @@ class DiskPort:
         disk.change_files({temporary: None, path: inode})
         self.sync_dir(posixpath.dirname(path))
 
-    def open(self, path: str, *, create: bool = False) -> _File:
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> _File:
         """Open a file. The name of one that it creates is durable only after ``sync_dir``."""
         self._process.blocking_disk_operation("open")
         path = self._disk.absolute(path)

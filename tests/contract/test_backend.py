@@ -38,8 +38,8 @@ def test_committed_rows_persist_across_reopen(machine: Machine) -> None:
             backend.get("a", b"k")
         again = world.disk.open_backend(f"{machine.folder}/backend")
         view = again.view()
-        assert view.buckets() == ("a", "b")
-        assert [(name, list(view.scan(name))) for name in view.buckets()] == [
+        assert list(view.rows()) == [(name, *row) for name in "ab" for row in view.scan(name)]
+        assert [(name, list(view.scan(name))) for name in "ab"] == [
             ("a", [(b"k", b"2")]),
             ("b", [(b"k", b"other")]),
         ]
@@ -76,7 +76,7 @@ def test_view_is_isolated_from_later_commits(machine: Machine) -> None:
         await backend.defragment()
         await backend.commit([("rows", b"0099", None)])
         assert [first[0], *(key for key, _ in rows)] == [b"%04d" % n for n in range(100)]
-        assert view.buckets() == ("rows",)
+        assert [bucket for bucket, _, _ in view.rows()] == ["rows"] * 100
         assert (view.get("rows", b"0000"), view.get("new", b"n")) == (bytes(2000), None)
         assert len(list(backend.scan("rows"))) == 79
         view.close()
@@ -274,7 +274,7 @@ def test_cancelled_caller_starts_no_commit_or_defragmentation(machine: Machine) 
             await backend.defragment()
         assert commit_scope.cancelled_caught and defragment_scope.cancelled_caught
         with closing(backend.view()) as view:
-            assert view.buckets() == ()
+            assert not list(view.rows())
         backend.close()
 
     machine.run(body)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Final
 
 from tercet.core import __version__
@@ -21,6 +21,8 @@ from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.startup.placeholder import PLACEHOLDER
+from tercet.net.storage.verification import verify_backend
+from tercet.net.world import Change
 
 from .data_dir import check_data_format, in_use, is_open
 from .errors import ERROR, Failure
@@ -56,7 +58,7 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
     if is_open(database):
         raise in_use(database)
     with tempfile.NamedTemporaryFile(dir=directory, prefix=".snapshot-") as file:
-        for piece in _export_chunks(database, allow_damaged):
+        for piece in _export_chunks(database, allow_damaged, directory):
             file.write(piece)
         file.flush()
         yield file.name
@@ -86,28 +88,55 @@ def _has_bytes_at(path: str, offset: int, expected: bytes) -> bool:
         return False
 
 
-def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
-    """Yield the snapshot file of a backend in chunks. Raises ``Failure`` if it is empty or corrupt."""
+def _export_chunks(path: str, allow_damaged: bool, directory: str | None) -> Iterator[bytes]:
+    """Yield the snapshot file of a backend in chunks. Raises ``Failure`` if it is empty or unreadable."""
+    try:
+        with _salvaged(path, directory) if allow_damaged else _verified(path) as backend:
+            yield from _prepare_export(backend, path).chunks(_CHUNK_BYTES)
+    except Corruption as problem:
+        advice = "Restore with --skip-hash-check to salvage the readable data and list the affected keys"
+        if allow_damaged:
+            advice = "The data cannot be salvaged: restore a snapshot"
+        raise Failure(ERROR, f"{problem}. {advice}") from None
+    except OSError as problem:
+        raise Failure(ERROR, f"cannot export {path}: {problem.strerror}") from None
+
+
+@contextmanager
+def _verified(path: str) -> Iterator[RealBackend]:
+    with closing(RealBackend(path, DiskThreads(1), read_only=True)) as backend:
+        verify_backend(backend)
+        yield backend
+
+
+@contextmanager
+def _salvaged(path: str, directory: str | None) -> Iterator[RealBackend]:
+    """Yield a temporary copy of the readable rows, and report the damage.
+
+    The copy sorts the rows again, so that a damaged key hides no other row.
+    """
     damaged: dict[tuple[str, bytes], None] = {}  # an ordered set of (bucket, row key)
 
     def record_damage(bucket: str, key: bytes) -> None:
         damaged[bucket, key] = None
 
-    try:
-        backend = RealBackend(path, DiskThreads(1), record_damage if allow_damaged else None)
+    with (
+        tempfile.TemporaryDirectory(dir=directory, prefix=".salvage-") as temporary,
+        closing(RealBackend(os.path.join(temporary, "backend"), DiskThreads(1))) as copy,
+    ):
+        with closing(RealBackend(path, DiskThreads(1), record_damage, read_only=True)) as original:
+            copy.commit_now(_readable_rows(original))
+        _report_damage(damaged, copy)
+        yield copy
+
+
+def _readable_rows(backend: RealBackend) -> Iterator[Change]:
+    with closing(backend.view()) as view:
         try:
-            export = _prepare_export(backend, path)
-            yield from export.chunks(_CHUNK_BYTES)
-            if damaged:
-                _report_damage(damaged, backend)
-        finally:
-            backend.close()
-    except Corruption as problem:
-        raise Failure(
-            ERROR,
-            f"{problem}. Restore with --skip-hash-check to salvage the readable data and list the "
-            "affected keys",
-        ) from None
+            for bucket, key, value in view.rows():
+                yield bucket, key, bytes(value)
+        except Corruption as problem:
+            write_error(f"Rows may be missing, because {problem}\n")
 
 
 def _prepare_export(backend: RealBackend, path: str) -> Export:
@@ -142,4 +171,4 @@ def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend)
         more = f" and {omitted_count} more" if omitted_count > 0 else ""
         write_error(f"One or more values of these keys are damaged: {shown}{more}\n")
     if other_buckets:
-        write_error(f"Damaged rows were copied unchanged from these buckets: {', '.join(other_buckets)}\n")
+        write_error(f"These buckets have damaged rows, now wrong or missing: {', '.join(other_buckets)}\n")

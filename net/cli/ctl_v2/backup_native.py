@@ -27,6 +27,7 @@ from tercet.net.real.backend import RealBackend, map_bytes
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.startup.placeholder import write_placeholder
 from tercet.net.storage.data_format import mark_directory
+from tercet.net.storage.verification import verify_backend
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Change
 
@@ -59,6 +60,7 @@ def back_up_member(wal_source: Path, source: Path, target: Path, wal_target: Pat
         if recovered.tail is None:
             raise plain(f"there is no WAL in {wal_source}: specify its directory with --wal-dir")
         with closing(RealBackend(str(target / "backend"), DiskThreads(1))) as backend:
+            verify_backend(backend)
             meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
             entries = _entries_after(meta.index, recovered.entries)
             backend.commit_now(_changes(backend, meta, with_v3=with_v3))

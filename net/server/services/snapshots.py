@@ -17,6 +17,7 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.schema import CLUSTER_ID, Entries, no_entries
 from tercet.core.etcd.snapshot import DatabaseHash, Export
+from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import SNAPSHOT_CORRUPT, SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -26,6 +27,7 @@ from ...common.fairness import Shares
 from ...common.response_memory import Account, account_of
 from ...replica.future import wait_for
 from ...replica.replica import Replica
+from ...storage.verification import verify_in_steps
 from ...storage.views import ViewRevoked
 from ...world import World
 from ..parts import MemberParts
@@ -78,6 +80,10 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         self.revision = meta.revision
         self.cluster_version = state.cluster_version
 
+    def verify(self) -> Steps[None]:
+        """Verify the whole backend. Raises ``Corruption``."""
+        return verify_in_steps(self._view)
+
     def __exit__(self, *_: object) -> None:
         self._view.close()
 
@@ -99,7 +105,7 @@ async def _confirm_revision(replica: Replica) -> int:
 
 
 def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse]]:
-    """Yield the messages of each bounded step. The steps of the first pass have none."""
+    """Yield the messages of each bounded step. Those of the first pass and the verification have none."""
     export = Export(view.buckets)
     for _ in export.measure():
         yield []
@@ -108,6 +114,11 @@ def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse
     for chunks in export.chunks_in_steps(SNAPSHOT_CHUNK_BYTES):
         messages = []
         for chunk in chunks:
+            # The hash, which makes the file valid, follows the database. Verifying only now also detects
+            # damage that has appeared during a long download.
+            if not remaining_bytes:
+                for _ in view.verify():
+                    yield []
             remaining_bytes = max(0, remaining_bytes - len(chunk))
             messages.append(
                 rpc.SnapshotResponse(remaining_bytes=remaining_bytes, blob=chunk, version=version)

@@ -46,8 +46,8 @@ class View:
         self.read = 0
         self.closed = False
 
-    def buckets(self) -> tuple[str, ...]:
-        return ("key", "meta")
+    def rows(self) -> Iterator[tuple[str, bytes, bytes]]:
+        return ((bucket, key, value) for bucket in ("key", "meta") for key, value in self.scan(bucket))
 
     def scan(self, bucket: str, *_: Any) -> Iterator[tuple[bytes, bytes]]:
         for number in range(self.count if bucket == "key" else 1):

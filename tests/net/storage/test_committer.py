@@ -446,7 +446,7 @@ class SnapshotSource:
             await member.committer.commit()
             meta, view = member.committer.view()
             assert meta.index == ENTRIES - 8
-            cls.rows = [(name, key, value) for name in view.buckets() for key, value in view.scan(name)]
+            cls.rows = [(bucket, key, bytes(value)) for bucket, key, value in view.rows()]
             view.close()
             member.close()
 

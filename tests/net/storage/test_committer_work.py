@@ -355,7 +355,7 @@ def test_commits_revoke_a_view_that_extends_the_file_toward_the_quota() -> None:
             await bench.put()
             await bench.committer.commit()
         with pytest.raises(ViewRevoked):
-            view.buckets()
+            list(view.rows())
 
     on_bench(test, quota_bytes=150_000)
 

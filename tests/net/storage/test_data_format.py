@@ -78,6 +78,11 @@ def garbled_version(directory: Path) -> str:
     return "has format version 'two'"
 
 
+def flipped_version(directory: Path) -> str:
+    (directory / "data/member/format").write_text(f"{DATA_FORMAT ^ 1}\n{__version__}\n")
+    return "member/format is damaged: it names this build"
+
+
 def unversioned_directory(directory: Path) -> str:
     (directory / "data/member/format").unlink()
     return "(member/format is missing) has no format version"
@@ -94,7 +99,8 @@ def newer_wal(directory: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    "change", [newer_directory, older_directory, garbled_version, unversioned_directory, newer_wal]
+    "change",
+    [newer_directory, older_directory, garbled_version, flipped_version, unversioned_directory, newer_wal],
 )
 def test_directory_of_another_format_is_rejected_and_not_modified(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], change: Callable[[Path], str]

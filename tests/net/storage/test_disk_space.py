@@ -422,7 +422,7 @@ def test_open_view_is_revoked_before_it_fills_the_disk() -> None:
                 await compact(client)
                 await sim.sleep(0.2)
         with pytest.raises(ViewRevoked):
-            view.buckets()
+            list(view.rows())
         assert not is_full(cluster)
 
     in_cluster(test, members=1, auto_defrag=False, wal_segment_bytes=_SEGMENT_BYTES)

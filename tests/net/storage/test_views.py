@@ -57,7 +57,7 @@ def test_slow_view_is_revoked_in_mid_scan_before_the_file_reaches_the_quota(memb
         member.overwrite(60)
         assert member.backend.size() < QUOTA
         assert member.backend.readers() == 1
-        for read in (rows.__next__, view.buckets):
+        for read in (rows.__next__, view.rows().__next__):
             with pytest.raises(ViewRevoked, match="too slowly"):
                 read()
         view.close()
@@ -81,7 +81,7 @@ def test_view_of_a_full_backend_is_revoked_only_when_the_file_has_doubled(member
     assert len(list(view.scan("rows"))) == ROWS
     member.overwrite(50)
     with pytest.raises(ViewRevoked):
-        view.buckets()
+        list(view.rows())
     view.close()
 
 

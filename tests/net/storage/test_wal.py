@@ -183,8 +183,8 @@ class _FullFile(RealFile):
 
 
 class _FullDisk(RealDisk):
-    def open(self, path: str, *, create: bool = False) -> RealFile:
-        file = super().open(path, create=create)
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> RealFile:
+        file = super().open(path, create=create, read_only=read_only)
         file.__class__ = _FullFile
         return file
 

@@ -114,8 +114,8 @@ class _FailingFile(RealFile):
 
 
 class _FailingDisk(RealDisk):
-    def open(self, path: str, *, create: bool = False) -> RealFile:
-        file = super().open(path, create=create)
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> RealFile:
+        file = super().open(path, create=create, read_only=read_only)
         file.__class__ = _FailingFile
         return file
 

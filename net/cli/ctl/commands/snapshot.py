@@ -110,15 +110,17 @@ async def _fetch(settings: Settings, path: str, allow_stale: bool, allow_corrupt
 
 
 def status(context: Context) -> None:
-    """Run ``snapshot status``, which scans every entry of the file."""
+    """Run ``snapshot status``, which verifies the file's checksum and scans every entry."""
     context.require(len(context.arguments) == 1, "snapshot status requires exactly one argument")
     printer = context.printer
-    from tercet.core.etcd.snapshot import Import, snapshot_status
+    from tercet.core.etcd.snapshot import Import, has_hash, snapshot_status
 
     from ..backend_export import as_snapshot
-    from ..files import opened
+    from ..files import opened, verify_checksum
 
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
+        if has_hash(size):  # the database of an etcd member has none
+            verify_checksum(read, size, progress=lambda _: None)
         summary = snapshot_status(read, size)
         source = Import(read, size)
         machines = _machines(source)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
-from typing import Final
 
 from tercet.core.etcd.bbolt import Read
-from tercet.core.etcd.snapshot import HASH_BYTES, Import, has_hash
+from tercet.core.etcd.snapshot import Import
 from tercet.core.mvcc.record import value_of
 
 from ..errors import ERROR, Failure
+from ..files import verify_checksum
 from .plan import Plan
-
-_READ_BYTES: Final = 1 << 20
 
 
 def load_snapshot(
@@ -30,7 +27,7 @@ def load_snapshot(
         Failure: The checksum is missing or wrong, or the snapshot does not have ``revision``.
         DamagedDatabase, UnsupportedFormat, CannotApply: See ``Import``.
     """
-    _verify_checksum(read, size, progress)
+    verify_checksum(read, size, progress)
     snapshot = Import(read, size)
     oldest = max(snapshot.state().compacted, 1)
     # A compaction at the latest revision removes its records if they are deletions.
@@ -55,18 +52,3 @@ def load_snapshot(
             assert record.data is not None
             plan.set_target(record.key, value_of(record.data), record.lease)
     return revision
-
-
-def _verify_checksum(read: Read, size: int, progress: Callable[[str], None]) -> None:
-    """Raise ``Failure`` unless the file ends with the SHA-256 hash of its content."""
-    if not has_hash(size):
-        raise Failure(
-            ERROR, "the snapshot has no checksum: it is truncated, or `snapshot save` did not write it"
-        )
-    end = size - HASH_BYTES
-    digest = hashlib.sha256()
-    for offset in range(0, end, _READ_BYTES):
-        progress(f"Verifying the snapshot: {offset} of {end} bytes")
-        digest.update(read(offset, min(_READ_BYTES, end - offset)))
-    if digest.digest() != read(end, HASH_BYTES):
-        raise Failure(ERROR, "the snapshot is damaged: its SHA-256 checksum does not match. Use another one")

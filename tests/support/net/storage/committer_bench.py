@@ -69,7 +69,7 @@ class CommitterBench:
         await self.committer.commit()
         staged = await self.committer.receive()
         _, view = self.committer.view()
-        await staged.commit([(name, key, value) for name in view.buckets() for key, value in view.scan(name)])
+        await staged.commit([(bucket, key, bytes(value)) for bucket, key, value in view.rows()])
         view.close()
         return staged
 
