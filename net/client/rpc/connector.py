@@ -39,7 +39,7 @@ class DialSettings:
     """Where and how a client connects. ``open_client`` describes the fields and their errors."""
 
     endpoints: Sequence[str]
-    request_timeout: float = 5.0
+    request_timeout: float = 5.0  # Fixed: only the default of an argument
     tls: ClientTls | None = None
     keepalive: KeepaliveParams = DEFAULT_KEEPALIVE
     on_unreachable: Callable[[str], object] | None = None
