@@ -40,7 +40,8 @@ async def force_once(world: World, config: MemberConfig, listeners: Listeners) -
     """Make this member the only one and return "", or log and return why the flag has no effect.
 
     Call it before the WAL is opened. Raises the errors of ``open_survivor``, after which the flag still
-    counts as unused.
+    counts as unused. Raises ``BootstrapError`` if the member is at another address and finds a newer
+    survivor, after which the flag counts as used.
     """
     reason = ""
     try:
@@ -85,6 +86,8 @@ async def _force(world: World, config: MemberConfig, listeners: Listeners, resou
         original = survey.running.pop(own.member_id, None)
         if original == own or (original is None and not _is_elsewhere(config, own.member(own.member_id))):
             survey.check()
+        elif original is None:
+            _check_moved_survivor(world, config, survey)
     await survey.recover(world)
     world.probe.log(
         "warn",
@@ -93,6 +96,22 @@ async def _force(world: World, config: MemberConfig, listeners: Listeners, resou
         changes=len(survivor.forced_entries),
         hint="remove --force-new-cluster from the settings",
     )
+
+
+def _check_moved_survivor(world: World, config: MemberConfig, survey: Survey) -> None:
+    """Raise ``BootstrapError`` if a cluster without a quorum has a survivor with newer data."""
+    running = [peer for peer in survey.running.values() if peer.is_running]
+    if any(peer.has_leader for peer in running) or survey.newest.report.is_quorum(running):
+        return  # this is a copy, and the original cluster keeps its writes
+    try:
+        survey.check_is_newest()
+    except RecoveryRejected as error:
+        # Otherwise a repeated start would force once the operator stops the newest survivor to recover it.
+        update_identity(world.disk, config.data_dir, has_used_force_flag=True)
+        raise BootstrapError(
+            f"remove --force-new-cluster: {error}. To continue from this data and lose the newer writes, "
+            f"start once with {Safeguard.FORCE_ONCE.override},{Safeguard.FORCE_PEER_CHECK}"
+        ) from None
 
 
 def _is_elsewhere(config: MemberConfig, stored: MemberView | None) -> bool:
@@ -108,8 +127,8 @@ def check_used_flag(config: MemberConfig, member_id: int, members: Members) -> N
     if len(members.all()) > 1 and _is_elsewhere(config, members.get(member_id)):
         raise BootstrapError(
             f"--force-new-cluster was already used on {config.data_dir}, which belongs at another address. "
-            f"To make this copy a separate cluster, start it once with {Safeguard.FORCE_ONCE.override}. "
-            "Only if it is no copy, remove the flag"
+            "If this is a copy whose original cluster still runs, make it a separate cluster: start it once "
+            f"with {Safeguard.FORCE_ONCE.override}. Only if it is no copy, remove the flag"
         )
 
 

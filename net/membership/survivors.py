@@ -270,15 +270,21 @@ class Survey:
             if peer.has_removed_sender:
                 raise RecoveryRejected(f"{name} reports that {own_name} was removed. Recover {name} instead")
         self._check_quorum_is_lost()
+        self.check_is_newest()
+        for name, reason in sorted(self.unverified.items()):
+            if not self._has_responded(name):
+                raise RecoveryRejected(f"{name} may be running, but {reason}")
+
+    def check_is_newest(self) -> None:
+        """Raise ``RecoveryRejected`` if a member that has responded has newer data."""
+        own = self.newest.report
+        own_name = self.name_of(own.member_id)
         newest = max((own, *self.running.values()), key=lambda node: node.position)
         if newest is not own:
             name = self.name_of(newest.member_id)
             raise RecoveryRejected(
                 f"{name} has the newest data. Stop {name}, and recover it instead of {own_name}"
             )
-        for name, reason in sorted(self.unverified.items()):
-            if not self._has_responded(name):
-                raise RecoveryRejected(f"{name} may be running, but {reason}")
 
     def _intact_nodes(self) -> list[NodeReport]:
         stopped = [survivor.report for survivor in self.survivors if not survivor.exclusion]
