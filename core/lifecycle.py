@@ -124,6 +124,14 @@ class Stop(Struct, frozen=True):
     reason: str
 
 
+class Superseded(Struct, frozen=True):
+    """Store that the cluster was recovered or restored without this member, and stop."""
+
+
+class Removed(Struct, frozen=True):
+    """Store that this member was removed, and stop."""
+
+
 class Change(Struct, frozen=True):
     """Propose a membership change. ``member`` is the one to add or to remove."""
 
@@ -131,7 +139,9 @@ class Change(Struct, frozen=True):
     member: MemberView
 
 
-Decision: TypeAlias = Found | TakePlace | StartOver | Restart | RequestChange | Wait | Stop
+Decision: TypeAlias = (
+    Found | TakePlace | StartOver | Restart | RequestChange | Wait | Stop | Superseded | Removed
+)
 
 
 # The decisions of a node.
@@ -155,7 +165,11 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
     with_leader = [node for node in nodes if node.has_leader]
     for node in with_leader:
         if not node.shares_incarnation(with_leader[0]):
-            return Wait(f"{with_leader[0].name} and {node.name} belong to different clusters: stop one")
+            return Wait(
+                f"{with_leader[0].name} and {node.name} belong to different clusters: stop one cluster "
+                "permanently, but keep its data, which may have acknowledged writes that the other lacks. "
+                "If both are meant to run, list only one in peers"
+            )
     if with_leader:
         return RequestChange(own.peers[with_leader[0].name])
 
@@ -187,7 +201,8 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
             f"{own.name} is its cluster's only voter, and has found another incarnation on "
             f"{', '.join(own.rivals)}. Each may have acknowledged writes that the other lacks. To keep "
             "theirs, move this node's data aside and restart it. To keep this one, stop them all, move their "
-            "data aside and start them, or drop them from peers"
+            "data aside and start them. Only if nodes are gone for good, drop them from peers: if they ever "
+            "run on their data again, two clusters can accept writes"
         )
     nodes = [
         node for node in reports.values() if isinstance(node, NodeReport) and node.shares_incarnation(own)
@@ -196,7 +211,7 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
         return Restart()
     if any(node.has_removed_sender for node in nodes):
         if stored is not None and not has_address(stored.peer_urls, own.url):
-            return Stop(f"{own.name} was removed from the cluster: move this data aside")
+            return Removed()
         return Restart()  # a removed member then records its removal
     newest = max(
         (own, *nodes),
@@ -206,19 +221,48 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
     # If only another node reports that this member is alone, the cluster has shrunk since this copy was made.
     if stored is None or len(own.members) == len(newest.members) == 1:
         return Restart()
-    if not has_address(stored.peer_urls, own.url):
+    return _check_address(own, stored, nodes, reports)
+
+
+def _check_address(
+    own: NodeReport, stored: MemberView, nodes: Sequence[NodeReport], reports: Reports
+) -> Restart | Wait | Superseded:
+    """Compare a node's URL with the stored ones. ``nodes`` are the reports of its incarnation."""
+    has_moved = not has_address(stored.peer_urls, own.url)
+    lacks_tls = own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls)
+    if not has_moved and not lacks_tls:
+        return Restart()
+    # After a rollback of their settings, the old members would no longer find the successor.
+    if _is_superseded(own, nodes, reports):
+        return Superseded()
+    unless_superseded = "Unless a node was recovered or restored meanwhile"  # it may be unreachable
+    next_step = _advise_move(own, nodes, reports)
+    if has_moved:
         return Wait(
             f"this data belongs at {', '.join(stored.peer_urls)}, not at {own.url}. Only if this is a copy "
-            "whose original still runs, separate it with 'tercetutl recover --skip-peer-check'. Otherwise "
-            f"correct peers or, if {own.name} has moved and will never run there again, "
-            f"{_advise_move(own, nodes, reports)}"
+            "whose original still runs, stop the copy, list only copies in its peers, and run "
+            f"'tercetutl recover --skip-peer-check' on it. {unless_superseded}, correct peers or, "
+            f"if {own.name} has moved and will never run there again, {next_step}"
         )
-    if own.url.startswith("http:") and all(url.startswith("https:") for url in stored.peer_urls):
-        return Wait(
-            f"{own.name} now runs without TLS: restore its tls= or its certificates, or "
-            f"{_advise_move(own, nodes, reports)}"
-        )
-    return Restart()
+    # This node cannot query peers that use TLS, so their working cluster looks like a lost quorum.
+    return Wait(
+        f"{own.name} now runs without TLS. {unless_superseded}, restore its tls= or its certificates. "
+        f"Only if the other nodes also run without TLS, {next_step}"
+    )
+
+
+def _is_superseded(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports) -> bool:
+    """Return whether a waiting node finds a successor, and no quorum among the ``nodes`` of its own side."""
+    if any(node.has_leader for node in nodes) or own.is_quorum(node for node in nodes if node.is_running):
+        return False  # the successor may be a mistake
+    competitors = competing_claims(own, reports)
+    for node in reports.values():
+        if isinstance(node, str) or (not node.is_running and len(node.voter_ids()) == 1):
+            continue  # a sole voter that is still starting may yet find rivals
+        is_related = (node.cluster_id == own.cluster_id and not node.rivals) or node.url in competitors
+        if is_related and compare(own.claim, node.claim, by_clock=True) is Relation.SUCCESSOR:
+            return True
+    return False
 
 
 def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports) -> str:
@@ -229,19 +273,12 @@ def _advise_move(own: NodeReport, nodes: Sequence[NodeReport], reports: Reports)
             if own.url in member.peer_urls and member.id != own.member_id:
                 return f"first free this address, which is that of {_label(member)}: {_removal(member)}"
         return f"run 'tercetctl member update {own.member_id:x} --peer-urls={own.url}'"
-    listed = _listed_nodes(own, reports)
-    for node in listed:
-        if not node.rivals and compare(own.claim, node.claim, by_clock=True) is Relation.SUCCESSOR:
-            return (
-                f"move this data aside and restart it, because {node.name} was recovered or restored without "
-                f"it. Keep the data: it may have acknowledged writes that {node.name} lacks"
-            )
 
     survivors = (own, *nodes)
     newest = max(survivors, key=lambda node: (node.position, node.name))
     if newest.is_quorum(node for node in nodes if node.is_running):
         return "wait until the running voters have elected a leader; if that lasts, see their logs"
-    for node in (*listed, *nodes):
+    for node in (*_listed_nodes(own, reports), *nodes):
         # A node with an outdated list cannot find the newest survivor. If it is empty, it would never join.
         # Otherwise ``recover`` would accept its stale data.
         if node.peers != own.peers:

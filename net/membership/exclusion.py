@@ -32,7 +32,7 @@ SUPERSEDED = "the cluster was recovered or restored without it"
 
 
 class MemberRemoved(Rejected):
-    """An earlier start has learned that the member was removed, or its cluster was recovered without it."""
+    """The member has learned that it was removed, or its cluster was recovered without it."""
 
 
 def record_exclusion(world: World, data_dir: str, exclusion: Exclusion) -> None:
@@ -64,16 +64,20 @@ def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> No
             if not has_log(world, config.wal_directory):
                 raise AlreadyStarted(member_id, exclusion.members)
         case Cause.REMOVED:
-            step = "restart" if config.peers else "add a new member"
-            raise MemberRemoved(f"{REMOVED}. To use this host again, move {config.data_dir} aside and {step}")
+            raise removed_error(config)
         case Cause.SUPERSEDED if Safeguard.STORED_SUCCESSOR.is_enabled(world.environment):
             raise superseded_error(config)
+
+
+def removed_error(config: MemberConfig) -> MemberRemoved:
+    step = "restart" if config.peers else "add a new member"
+    return MemberRemoved(f"{REMOVED}. To use this host again, move {config.data_dir} aside and {step}")
 
 
 def superseded_error(config: MemberConfig) -> MemberRemoved:
     return MemberRemoved(
         f"{config.name} was removed from the cluster: {SUPERSEDED}. Its data may have acknowledged writes "
         f"that the successor lacks. To join as a new member, move {config.data_dir} aside. To keep this "
-        "incarnation instead, stop the successor, move its data aside, and start this member once with "
-        f"{Safeguard.STORED_SUCCESSOR.override}"
+        "incarnation instead, stop the successor on all of its nodes, move their data aside, which gives up "
+        f"its acknowledged writes, and start this member once with {Safeguard.STORED_SUCCESSOR.override}"
     )

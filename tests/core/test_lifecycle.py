@@ -142,3 +142,20 @@ def test_blocked_replacement_names_the_joining_node_and_the_remedy() -> None:
     members[3] = replace(members[3], is_learner=True)
     assert "stop d" in lifecycle.decide_join(members, A, absent=[5]).reason
     assert lifecycle.decide_join(members, A, absent=[5, 8]).member == members[3]
+
+
+@pytest.mark.parametrize("url", ["https://elsewhere", "http://a"])
+def test_waiting_node_is_superseded_unless_its_cluster_works_or_the_successor_may_not_run(url: str) -> None:
+    members = tuple(MemberView(number, name, (f"https://{name}",)) for number, name in enumerate("abc", 1))
+    own = running(A, url=url, members=members)
+    recovered = Claim(own.claim.incarnation.recovered(2, now=1), is_committed=True)
+    successor = replace(running(B), claim=recovered, members=members[1:2])
+    assert lifecycle.decide_restart(own, {"b": successor}) == lifecycle.Superseded()
+    for reports in (
+        {"b": successor, "c": running(C, has_leader=True)},
+        {"b": successor, "https://b": running(B), "c": running(C)},  # they are in an election
+        {"b": replace(successor, rivals=("c",))},
+        {"b": replace(successor, is_running=False)},
+        {"b": replace(successor, cluster_id=8, peers={"b": "b"})},  # a mistyped address
+    ):
+        assert isinstance(lifecycle.decide_restart(own, reports), Wait)

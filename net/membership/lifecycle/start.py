@@ -39,7 +39,7 @@ from ...storage.wal import create_and_lock
 from ...tls.listener import HANDSHAKE_SECONDS
 from ...world import World
 from ..bootstrap import BootstrapError, identity_on_disk
-from ..exclusion import record_exclusion
+from ..exclusion import REMOVED, SUPERSEDED, record_exclusion, removed_error, superseded_error
 from ..peer_members import empty_report
 from .inquiries import Inquirer, with_data
 
@@ -96,7 +96,8 @@ def _prepare_empty(world: World, config: MemberConfig) -> int:
     if not segments and disk.exists(posixpath.join(member_dir, "backend")):
         raise BootstrapError(
             f"{member_dir} has a database, but {wal_dir} has no WAL. Correct --wal-dir or, if the "
-            f"WAL is lost, move {member_dir} aside to replace this member"
+            f"WAL is lost, move {member_dir} aside to replace this member. If no other member has data, "
+            "restore a snapshot there before the next start, which could otherwise found an empty cluster"
         )
     if has_data(world, config):
         raise BootstrapError(f"cannot use {config.data_dir}: {_HAS_APPEARED}")
@@ -134,9 +135,11 @@ def _new_cluster_id(world: World, config: MemberConfig) -> int:
 async def confirm_address(
     world: World, config: MemberConfig, listeners: Listeners, identity: Identity, recovered: RecoveredState
 ) -> dict[str, Claim]:
-    """Wait until a node with data may run at its address. Raises ``BootstrapError`` if it must not.
+    """Wait until a node with data may run at its address. Return the ``competing_claims`` that it has found.
 
-    Return the ``competing_claims`` that it has found.
+    Raises:
+        BootstrapError: The data is a copy, or that of another node.
+        MemberRemoved: The member was removed or superseded, which is now stored.
     """
     own = empty_report(config, identity.member_id)
     members = latest_members(recovered)
@@ -198,7 +201,7 @@ class _StartingNode:
         self._is_waiting = trio.Event()
 
     async def decide(self) -> Decision:
-        """Serve the ports until this node can start, or must start over. Raises ``BootstrapError``."""
+        """Serve the ports until this node can start, or must start over. Raises as ``confirm_address``."""
         serve_http = partial(make_router_handler(self), self._world)
         serve = partial(serve_before_start, self._world, self._respond, serve_http, HANDSHAKE_SECONDS)
         async with trio.open_nursery() as nursery:
@@ -208,9 +211,19 @@ class _StartingNode:
             decision = await self._poll()
             self._has_decided = True
             nursery.cancel_scope.cancel()
-        if isinstance(decision, Stop):
-            raise BootstrapError(f"cannot use {self.config.data_dir}: {decision.reason}")
+        match decision:
+            case Stop(reason):
+                raise BootstrapError(f"cannot use {self.config.data_dir}: {reason}")
+            case lifecycle.Superseded():
+                self._exclude(Cause.SUPERSEDED, SUPERSEDED)
+                raise superseded_error(self.config)
+            case lifecycle.Removed():
+                self._exclude(Cause.REMOVED, REMOVED)
+                raise removed_error(self.config)
         return decision
+
+    def _exclude(self, cause: Cause, message: str) -> None:
+        record_exclusion(self._world, self.config.data_dir, Exclusion(self._own.member_id, cause, message))
 
     async def _poll(self) -> Decision:
         own = self._own
@@ -274,8 +287,7 @@ class _StartingNode:
                 "own addresses in peers, and run 'tercetutl recover --skip-peer-check' on this data"
             )
             # Without the record, a restart would succeed during the original's next outage.
-            exclusion = Exclusion(self._own.member_id, Cause.INCONSISTENT_DATA, reason)
-            record_exclusion(self._world, self.config.data_dir, exclusion)
+            self._exclude(Cause.INCONSISTENT_DATA, reason)
             return Stop(reason)
         checks_rivals = Safeguard.OTHER_HISTORY.is_enabled(environment)
         rivals = lifecycle.find_rivals(self._own, self.reports) if checks_rivals else ()

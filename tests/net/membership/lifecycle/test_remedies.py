@@ -72,6 +72,7 @@ async def test_restored_node_alongside_a_cluster(site: Deployment, remedy: str) 
         if remedy == "stop them all":
             await start_empty(site, b, c)
         else:
+            assert f"Only if nodes are gone for good, {remedy}" in site.messages(a)
             site.nodes = {"a": a}
             await site.start(a, update=True)
     await site.converge_without_loss()
@@ -203,8 +204,9 @@ async def test_member_that_the_others_need_leaves_afterward(site: Deployment, re
     await site.converge_without_loss()
 
 
+@pytest.mark.parametrize("remedy", ["stop one cluster", "list only one in peers"])
 @simulated
-async def test_empty_node_between_two_clusters_joins_once_one_stops(site: Deployment) -> None:
+async def test_empty_node_between_two_clusters(site: Deployment, remedy: str) -> None:
     (a,) = await site.found("a")
     other = site.new_host("b")
     other.peers = {"b": other.host}
@@ -215,8 +217,11 @@ async def test_empty_node_between_two_clusters_joins_once_one_stops(site: Deploy
     await site.start(other)
     await site.until(lambda: a.db and other.db)
     await site.start(c)
-    await site.expect(c, "stop one")
-    await site.stop(other)
+    await site.expect(c, remedy)
+    if remedy == "stop one cluster":
+        await site.stop(other)
+    else:
+        await site.start(c, update=True)
     await site.converge_without_loss()
 
 
@@ -285,4 +290,224 @@ async def test_majority_at_other_addresses_runs_again_at_the_stored_ones(site: D
     await site.expect(moved[0], "tercetctl member update")
     await run_command(site, quoted_command(site, moved[0]), through=c)
     site.nodes["b"] = moved[0]
+    await site.converge_without_loss()
+
+
+async def move_all(site: Deployment) -> tuple[list[Node], list[Node]]:
+    """Return three stopped nodes, and their waiting copies at new addresses. The first one lacks a write."""
+    originals = await site.found("abc")
+    await site.stop(originals[0])
+    await site.next_write()
+    await site.next_write()  # the first one may have been in flight
+    await site.stop(*originals)
+    moved = [await site.move(node) for node in originals]
+    await site.start(*moved, update=True)
+    await site.expect(moved[0], "loses no write")
+    return originals, moved
+
+
+def named_survivor(site: Deployment, node: Node) -> Node:
+    return site.nodes[re.findall(r"which is that of (\w+)", site.messages(node))[-1]]
+
+
+async def move_back(site: Deployment, originals: list[Node]) -> None:
+    """Start the present data of these nodes at their old addresses, with their old lists."""
+    for original in originals:
+        await site.put_back(original, await site.move_aside(site.nodes[original.name]))
+        site.nodes[original.name] = original
+    await site.start(*originals)
+
+
+@simulated
+async def test_rollback_of_peers_before_a_recovery_loses_nothing(site: Deployment) -> None:
+    originals, moved = await move_all(site)
+    assert "Unless a node was recovered or restored meanwhile, correct peers" in site.messages(moved[0])
+    await move_back(site, originals)
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("remedy", ["To join as a new member, move", "stop the successor"])
+@simulated
+async def test_waiting_nodes_stay_superseded_after_a_rollback_of_peers(site: Deployment, remedy: str) -> None:
+    originals, moved = await move_all(site)
+    successor = named_survivor(site, moved[0])
+    shared_count = len(site.writes)
+    await site.recover(successor)
+    await site.start(successor)
+    for node in moved:
+        if node is not successor:
+            await site.expect(node, "recovered or restored without it")
+    others = [node for node in originals if node.name != successor.name]
+    await move_back(site, others)
+    await site.until(lambda: all(remedy in str(node.error) for node in others), 5)
+    if remedy == "stop the successor":
+        await start_empty(site, successor)
+        del site.writes[shared_count:]
+        site.world._sim.environment["TERCET_DISABLE_SAFEGUARDS"] = "stored-successor"
+        await site.start(*others, successor, update=True)
+    else:
+        await start_empty(site, *others)
+    await site.converge_without_loss()
+
+
+@simulated
+async def test_waiting_node_stays_removed_after_a_rollback_of_peers(site: Deployment) -> None:
+    a, _, c = await site.found("abc")
+    await trio.sleep(8)  # a removal needs connections that have lasted
+    moved = await site.move(c)
+    await run_command(site, f"tercetctl member remove {c.member.member_id:x}", through=a)
+    await site.start(moved)
+    await site.expect(moved, "removed from the cluster")
+    with site.world.cut(c.host):
+        await move_back(site, [c])
+        await site.expect(c, "aside and restart", 5)
+    await start_empty(site, c)
+    await site.converge_without_loss()
+
+
+@simulated
+async def test_force_flag_at_a_new_address_defers_to_a_newer_survivor(site: Deployment) -> None:
+    _, (stale, *others) = await move_all(site)
+    stale.flags = {"force_new_cluster": True}
+    await site.start(stale)
+    await site.until(lambda: stale.error, 15)
+    newest = site.nodes[re.findall(r"Stop (\w+), and recover it", str(stale.error))[0]]
+    # A service manager repeats the start while no newer survivor responds.
+    await site.stop(*others)
+    await site.start(stale)
+    await site.until(lambda: "remove the flag" in str(stale.error), 15)
+    stale.flags = {}
+    await site.recover(newest)
+    await site.start(stale, *others)
+    for node in (stale, *others):
+        if node is not newest:
+            await site.expect(node, "To join as a new member, move")
+            await start_empty(site, node)
+    await site.converge_without_loss()
+
+
+@simulated
+async def test_stale_survivor_is_forced_with_the_override_in_its_error(site: Deployment) -> None:
+    _, (stale, *others) = await move_all(site)
+    stale.flags = {"force_new_cluster": True}
+    await site.start(stale)
+    await site.until(lambda: stale.error, 15)
+    variable, value = re.findall(r"lose the newer writes, start once with (\w+)=([\w,-]+)", str(stale.error))[
+        0
+    ]
+    site.world._sim.environment[variable] = value
+    await site.start(stale)
+    await site.until(lambda: stale.db and all(node.error for node in others), 15)
+    await start_empty(site, *others)
+    await site.converge()
+
+
+@simulated
+async def test_waiting_copy_becomes_a_separate_cluster(site: Deployment) -> None:
+    a, _, _ = await site.found("abc")
+    copy = await site.copy(a)
+    site.strays.append(copy)
+    await site.start(a, copy)
+    await site.expect(copy, "list only copies in its peers, and run 'tercetutl recover --skip-peer-check'")
+    await site.stop(copy)
+    copy.peers = {"a": copy.host}
+    await site.world.host(copy.host).run("tercetutl recover --skip-peer-check /data/state")
+    await site.start(copy)
+    await site.until(lambda: copy.db)
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize(
+    "remedy", ["Correct --wal-dir", "aside to replace this member", "restore a snapshot"]
+)
+@simulated
+async def test_node_without_its_wal(site: Deployment, remedy: str) -> None:
+    a, *_ = await site.found("a" if remedy == "restore a snapshot" else "abc")
+    saved_count = len(site.writes)
+    backup = await site.back_up(a)
+    a.flags = {"wal_dir": "empty"}
+    await site.start(a)
+    await site.expect(a, remedy)
+    a.flags = {}
+    if remedy == "restore a snapshot":
+        del site.writes[saved_count:]
+        await site.restore(a, backup)
+    elif remedy == "aside to replace this member":
+        await site.wipe(a)
+    await site.start(a)
+    await site.converge_without_loss()
+
+
+@simulated
+async def test_data_runs_again_under_its_own_name(site: Deployment) -> None:
+    (a,) = await site.found("a")
+    a.name = "b"
+    a.peers = {"b": a.host}
+    await site.start(a)
+    await site.expect(a, "correct the name")
+    a.name = "a"
+    await site.start(a, update=True)
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("remedy", ["start it without data", "drop it from peers"])
+@simulated
+async def test_listed_node_that_is_no_member(site: Deployment, remedy: str) -> None:
+    (a,) = await site.found("a")
+    (b,) = site.add("b")
+    await site.start(a, update=True)
+    await site.expect(a, remedy, 20)
+    if remedy == "drop it from peers":
+        del site.nodes["b"]
+        await site.start(a, update=True)
+    else:
+        await site.start(b)
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("remedy", ["do that", "tercetctl member remove"])
+@simulated
+async def test_join_that_a_voter_with_etcd_flags_blocks(site: Deployment, remedy: str) -> None:
+    a, _, c = await site.found("abc")
+    c.peers = None
+    c.flags = {"initial_cluster": f"c={c.url}", "listen_peer_urls": "http://0.0.0.0:2380"}
+    await site.start(c)
+    await trio.sleep(8)  # a removal needs connections that have lasted
+    (d,) = site.add("d")
+    await site.start(d)
+    await site.expect(d, remedy)
+    if remedy == "do that":
+        c.flags = {}
+        await site.start(c, update=True)
+    else:
+        site.world._cluster.allow_removal(c.host)
+        await run_command(site, quoted_command(site, d), through=a)
+        del site.nodes["c"]
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("remedy", ["restore its tls=", "Only if the other nodes also run without TLS"])
+@simulated
+async def test_node_that_has_lost_its_tls_settings(site: Deployment, remedy: str) -> None:
+    a, b, c = site.add("abc")
+    for node in (a, b, c):
+        node.flags = {"peer_auto_tls": True}
+    await site.start(a, b, c)
+    await site.until(lambda: a.db and b.db and c.db)
+    c.flags = {}
+    await site.start(c)
+    await site.expect(c, remedy, 20)
+    if remedy == "restore its tls=":
+        c.flags = a.flags
+        await site.start(c)
+        await site.until(lambda: site.is_serving(c))
+        await site.check_writes(c)
+        return
+    a.flags = b.flags = {}
+    await site.start(a, b)
+    await trio.sleep(6)  # a node logs nothing in its first 4 s
+    newest = named_survivor(site, a)
+    await site.recover(newest)
+    await site.start(newest)
+    await start_empty(site, *[node for node in (a, b, c) if node is not newest])
     await site.converge_without_loss()
