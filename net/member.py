@@ -25,7 +25,7 @@ from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
 
 from .background.apply_version import ApplyVersionMonitor
-from .background.certificate_check import CertificateCheck
+from .background.certificate_check import CertificateCheck, with_checked_files
 from .background.clock_check import ClockCheck
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
@@ -264,6 +264,7 @@ async def _discover_cluster(world: World, config: MemberConfig) -> MemberConfig:
     # First reject a data directory of another format, because the next steps may write to it.
     check_directory(world, config.data_dir, config.wal_directory)
     config = with_auto_certificates(world, config)
+    config = with_checked_files(world, config)
     config = await discover(world, config)
     return await join_discovery(world, config)
 

@@ -196,7 +196,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_cluster_voter_counts": _gauge("1 if the named voter counts toward the fault tolerance, else 0."),
     "tercet_disk_free_bytes": _gauge("Free space on the disk of the named directory, which is data or wal."),
     "tercet_certificate_expiry_timestamp_seconds": _gauge(
-        "Earliest expiry in the certificate file of the named flag, in Unix seconds; 0 if it is unreadable."
+        "Earliest expiry in the certificate file of the named flag, in Unix seconds; 0 if it is unusable."
     ),
     "tercet_apply_version": _gauge("The apply version that is active on this member."),
     "tercet_apply_version_supported_min": _gauge("The oldest apply version that this build supports."),

@@ -2,34 +2,20 @@
 
 Each handshake rereads the files, which costs far less than the handshake. The context is rebuilt only if
 their contents have changed. An unreadable or invalid file fails only that handshake; the next one retries.
+A member instead keeps its last good files (``net.tls.checked_files``), and thereby its context.
 """
 
 from __future__ import annotations
 
 import ssl
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from .load_pem import load_chain
-from .settings import ClientTls, TlsError, TlsSettings, openssl_ciphers, tls_version
+from .settings import ClientTls, HasDisk, TlsError, TlsFiles, TlsSettings, openssl_ciphers, tls_version
 
 #: HTTP/1.1 is preferred: clients that offer both are browsers or curl, and gRPC offers only h2.
 CLIENT_PORT_PROTOCOLS: Final = ("http/1.1", "h2")
-
-
-class FileReader(Protocol):
-    """The disk interface that credentials need."""
-
-    def read(self, path: str, /) -> bytes:
-        """Return a file's contents. Raises ``OSError``."""
-
-
-class HasDisk(Protocol):
-    """A ``net.world.World``, or anything else with a disk."""
-
-    @property
-    def disk(self) -> FileReader:
-        """The disk that holds certificates and keys."""
 
 
 def read_file(world: HasDisk, path: str) -> bytes:
@@ -40,6 +26,13 @@ def read_file(world: HasDisk, path: str) -> bytes:
         reason = (problem.strerror or str(problem)).lower()
         operation = "read" if isinstance(problem, IsADirectoryError) else "open"  # Go's wording
         raise OSError(problem.errno, f"{operation} {path}: {reason}") from None
+
+
+def _reloaded(world: HasDisk, files: TlsFiles | None) -> HasDisk:
+    if files is None:
+        return world
+    files.reload()  # ``CertificateCheck`` reports the error
+    return files.in_use()
 
 
 class ServerCredentials:
@@ -55,10 +48,11 @@ class ServerCredentials:
     def context(self) -> ssl.SSLContext:
         """Return the context for the next handshake. Raises ``OSError`` or ``TlsError``."""
         settings = self.settings
+        source = _reloaded(self._world, settings.files)
         files = (
-            read_file(self._world, settings.cert_file),
-            read_file(self._world, settings.key_file),
-            read_file(self._world, settings.trusted_ca_file) if settings.trusted_ca_file else b"",
+            read_file(source, settings.cert_file),
+            read_file(source, settings.key_file),
+            read_file(source, settings.trusted_ca_file) if settings.trusted_ca_file else b"",
         )
         if self._context is None or files != self._loaded_files:
             self._context = self._build(*files)
@@ -105,10 +99,11 @@ class ClientCredentials:
                 f"KeyFile and CertFile must both be present[key: {settings.key_file},"
                 f" cert: {settings.cert_file}]"
             )
+        source = _reloaded(self._world, settings.files)
         files = (
-            read_file(self._world, settings.cert_file) if settings.cert_file else b"",
-            read_file(self._world, settings.key_file) if settings.key_file else b"",
-            read_file(self._world, settings.ca_file) if settings.ca_file else b"",
+            read_file(source, settings.cert_file) if settings.cert_file else b"",
+            read_file(source, settings.key_file) if settings.key_file else b"",
+            read_file(source, settings.ca_file) if settings.ca_file else b"",
         )
         if self._context is None or files != self._loaded_files:
             self._context = self._build(*files)
@@ -148,6 +143,7 @@ def peer_client_tls(settings: TlsSettings) -> ClientTls:
         cipher_suites=settings.cipher_suites,
         min_version=settings.min_version,
         max_version=settings.max_version,
+        files=settings.files,
     )
 
 

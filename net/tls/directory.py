@@ -17,11 +17,12 @@ from typing import Any, Final
 from ..common.address import read_url
 from ..world import World
 from .context import ClientCredentials, ServerCredentials, read_file
-from .settings import ClientTls, TlsError, TlsSettings
+from .settings import ClientTls, HasDisk, TlsError, TlsSettings
 from .verify import matches_host
 
 #: The common name of the intermediate CA.
 MEMBER_ISSUER: Final = "tercet members"
+_NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
 
 
 def _files(directory: str, name: str) -> ClientTls:
@@ -50,7 +51,7 @@ def reject_plaintext(urls: Sequence[str]) -> None:
             raise ValueError(f"{url} is not encrypted: with tls=, use https://")
 
 
-def check_member(world: World, directory: str, name: str, urls: Sequence[str]) -> None:
+def check_member(world: HasDisk, directory: str, name: str, urls: Sequence[str]) -> None:
     """Raise ``TlsError``, with the remedy, unless others would accept this member at its advertised URLs."""
     from cryptography import x509  # lazy: slow to import
 
@@ -101,7 +102,7 @@ def _chain_length(world: World, files: ClientTls) -> int:
     return read_file(world, files.cert_file).count(b"-----BEGIN CERTIFICATE-----")
 
 
-def _verify(world: World, files: ClientTls) -> dict[str, Any]:
+def _verify(world: HasDisk, files: ClientTls) -> dict[str, Any]:
     """Check the key, the chain and the dates with a handshake in memory. Return the decoded certificate."""
     client_context = ClientCredentials(world, ClientTls(files.ca_file)).context()
     client_context.check_hostname = False
@@ -117,16 +118,21 @@ def _verify(world: World, files: ClientTls) -> dict[str, Any]:
 
 
 @contextmanager
-def _remedy(world: World, directory: str, name: str, *request: str) -> Iterator[None]:
+def _remedy(world: HasDisk, directory: str, name: str, *request: str) -> Iterator[None]:
     """Turn an error into a ``TlsError`` with the command that issues the certificate ``name``."""
     try:
         yield
     except (OSError, ValueError) as problem:
         reason = getattr(problem, "verify_message", None) or getattr(problem, "strerror", None) or problem
+        if getattr(problem, "verify_code", None) == _NOT_YET_VALID:  # a renewal would begin even later
+            raise TlsError(
+                f"cannot use {directory}/{name}.crt: {reason}. Correct the clock of this host. If it is"
+                " right, correct that of the host that issued the certificate, and then issue it again"
+            ) from None
         command = shlex.join(["tercet", "certs", "--out", directory, *request])
-        with suppress(OSError):  # the directory may be unreadable
-            if world.disk.exists(f"{directory}/{name}.crt"):
-                command += " --renew"
+        with suppress(OSError):  # only an existing certificate can be renewed
+            world.disk.read(f"{directory}/{name}.crt")
+            command += " --renew"
         raise TlsError(
             f"cannot use {directory}/{name}.crt: {reason}. Run `{command}`. If the cluster has a CA already,"
             f" set --out to the directory of its ca.key, and copy ca.crt, {name}.crt and {name}.key here"

@@ -15,8 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from ..telemetry.metrics import Sample
-from .context import HasDisk
-from .settings import TlsSettings
+from .settings import HasDisk, TlsSettings
 
 #: A certificate is *expiring* for this long, or for the last quarter of its validity if that is shorter.
 WARNING_DAYS: Final = 30
@@ -33,15 +32,16 @@ class Expiring(NamedTuple):
 def first_expiring(world: HasDisk, ports: Iterable[TlsSettings], now: float) -> Expiring | None:
     """Return the certificate that ends first of those expiring at ``now`` (Unix seconds), or None.
 
-    Unreadable files are skipped: they may be half copied, and each handshake reports them.
+    Only the files in use count, so a failed renewal does not hide an expiry. Unreadable files are skipped.
     """
     expiring = []
     for settings in ports:
         ca_file = settings.trusted_ca_file
+        source = settings.files.in_use() if settings.files else world
         for path in filter(None, (settings.cert_file, settings.client_cert_file)):
             with suppress(OSError, ValueError, x509.InvalidVersion):
-                own = _parse(world.disk.read(path))
-                trusted = _parse(world.disk.read(ca_file)) if ca_file else ()
+                own = _parse(source.disk.read(path))
+                trusted = _parse(source.disk.read(ca_file)) if ca_file else ()
                 for certificate in _chain(own[0], (*own[1:], *trusted)):
                     expiry = certificate.not_valid_after_utc
                     period = min(
@@ -77,9 +77,11 @@ def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> Iterator[Sample]:
     """Yield, for each configured certificate file, its earliest expiry in Unix seconds.
 
-    The value is 0 if the file cannot be read or parsed, so that an alert on expiry also reports that fault.
+    The value is 0 if the file cannot be read or parsed, or if the port's files fail to reload, so that an
+    alert on expiry also reports those faults.
     """
     for prefix, settings in (("", client), ("peer-", peer)):
+        reload_error = settings.files.reload() if settings.files else ""
         for flag, path in (
             ("cert-file", settings.cert_file),
             ("client-cert-file", settings.client_cert_file),
@@ -90,6 +92,8 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
                     certificates = _parse(world.disk.read(path))
                     expiry = min(certificate.not_valid_after_utc for certificate in certificates).timestamp()
                 except (OSError, ValueError, x509.InvalidVersion):
+                    expiry = 0.0
+                if reload_error:
                     expiry = 0.0
                 yield Sample(
                     "tercet_certificate_expiry_timestamp_seconds", expiry, (("flag", prefix + flag),)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 
 class TlsError(ValueError):
@@ -48,6 +48,31 @@ CIPHERS: Final[Mapping[str, str]] = {
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 
 
+class FileReader(Protocol):
+    """The disk interface that credentials need."""
+
+    def read(self, path: str, /) -> bytes:
+        """Return a file's contents. Raises ``OSError``."""
+
+
+class HasDisk(Protocol):
+    """A ``net.world.World``, or anything else with a disk."""
+
+    @property
+    def disk(self) -> FileReader:
+        """The disk that holds certificates and keys."""
+
+
+class TlsFiles(Protocol):
+    """The certificates, keys and CAs of one port of a running member (``net.tls.checked_files``)."""
+
+    def reload(self, *, even_if_unchanged: bool = False) -> str:
+        """Check the files on the disk, and use them if they pass. Return the error, or ""."""
+
+    def in_use(self) -> HasDisk:
+        """Return the last files that passed. If none has, return the disk, so that loading reports why."""
+
+
 class TlsSettings(NamedTuple):
     """The TLS flags of one port; "" and ``()`` mean unset. Files are PEM."""
 
@@ -67,6 +92,7 @@ class TlsSettings(NamedTuple):
     skip_san_check: bool = False
     self_signed_years: int = 1
     server_name: str = ""  # name to verify when dialing, instead of the URL's host
+    files: TlsFiles | None = None  # None: handshakes use whatever is on the disk
 
     @property
     def empty(self) -> bool:
@@ -97,6 +123,7 @@ class ClientTls(NamedTuple):
     cipher_suites: tuple[str, ...] = ()
     min_version: str = "TLS1.2"
     max_version: str = ""
+    files: TlsFiles | None = None  # see ``TlsSettings``
 
 
 def tls_version(name: str) -> ssl.TLSVersion | None:

@@ -17,13 +17,16 @@ from click.testing import CliRunner
 from cryptography import x509
 
 import tercet
+from tercet.net.background.certificate_check import with_checked_files
 from tercet.net.config.command_line import parse
 from tercet.net.connections.dial import Dialer
 from tercet.net.real.client_world import client_world
 from tercet.net.real.launch import TERCET
 from tercet.net.tls.authority import Authority, Pair
 from tercet.net.tls.commands import certs
+from tercet.net.tls.context import ClientCredentials, ServerCredentials, peer_client_tls
 from tercet.net.tls.directory import check_member, client_tls
+from tercet.net.tls.expiry import expiry_samples
 
 from tests.support.e2e.processes import TIMEOUT, free_ports
 
@@ -81,9 +84,9 @@ async def test_members_need_only_their_own_key_and_the_peer_port_rejects_a_clien
             nursery.cancel_scope.cancel()
 
 
-def expire() -> None:
+def issue_for_one_day(days_from_now: int) -> None:
     authority = Authority(Pair(Path("certs/ca.crt").read_bytes(), Path("certs/ca.key").read_bytes()))
-    pair = authority.sign("n1", ["10.0.0.1"], time.time() - 2 * 86400, days=1)
+    pair = authority.sign("n1", ["10.0.0.1"], time.time() + days_from_now * 86400, days=1)
     Path("certs/n1.crt").write_bytes(pair.certificate)
     Path("certs/n1.key").write_bytes(pair.key)
 
@@ -103,7 +106,7 @@ MISTAKES = {
     "does not match": lambda: shutil.copy("certs/app.key", "certs/n1.key"),
     "not a member's": lambda: issue("--client n1 --renew"),
     "not valid for 10.0.0.1": lambda: issue("--member n1=10.0.0.9 --renew"),
-    "expired": expire,
+    "expired": lambda: issue_for_one_day(-2),
     "local issuer": replace_authority,
     "only by its issuer": append_authority,
 }
@@ -198,3 +201,35 @@ def test_certificates_are_valid_on_a_host_whose_clock_is_behind() -> None:
     for name in ("ca", "n1", "app"):
         for certificate in x509.load_pem_x509_certificates(Path(f"certs/{name}.crt").read_bytes()):
             assert certificate.not_valid_before_utc.timestamp() <= time.time() - 300
+
+
+def test_certificate_from_the_future_gets_advice_about_the_clock() -> None:
+    issue_for_one_day(2)
+    with pytest.raises(ValueError, match=r"not yet valid.*Correct the clock") as caught:
+        check_member(client_world("test"), "certs", "n1", ["https://10.0.0.1:2380"])
+    assert "renew" not in str(caught.value)
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_running_member_keeps_its_last_good_files_until_a_mistake_is_repaired(message: str) -> None:
+    world = client_world("test")
+    config = parse(["--name=n1", "--peers=n1=10.0.0.1", "--tls-dir=certs"], {}).config
+    config = with_checked_files(world, config)
+    server = ServerCredentials(world, config.peer_tls)
+    context = server.context()
+    shutil.copytree("certs", "good")
+
+    def expiries() -> list[float]:
+        return [sample.value for sample in expiry_samples(world, config.client_tls, config.peer_tls)]
+
+    MISTAKES[message]()
+    assert server.context() is context
+    assert ClientCredentials(world, peer_client_tls(config.peer_tls)).context()  # a first dial
+    assert config.peer_tls.files is not None
+    assert message.removeprefix("ca.crt") in config.peer_tls.files.reload()
+    assert not any(expiries())
+
+    shutil.copytree("good", "certs", dirs_exist_ok=True)
+    issue("--member n1=10.0.0.1 --renew")
+    assert server.context() is not context
+    assert all(expiries())

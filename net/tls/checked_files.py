@@ -1,0 +1,74 @@
+"""The last contents of a port's TLS files that passed the check of a start.
+
+An operator copies a certificate, its key and the CA one at a time, and may forget one. All listeners and
+dialers of the port share these contents, so even one that has never connected survives such a mistake.
+The revocation list is not among them: a handshake fails while that file is unreadable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from .context import ClientCredentials, ServerCredentials, peer_client_tls, read_file
+from .settings import HasDisk, TlsError, TlsSettings
+
+
+class _Contents(NamedTuple):
+    """Files in memory. It implements ``HasDisk``."""
+
+    by_path: dict[str, bytes]
+
+    @property
+    def disk(self) -> _Contents:
+        return self
+
+    def read(self, path: str) -> bytes:
+        return self.by_path[path]
+
+
+class CheckedFiles:
+    """Implements ``TlsFiles``. Any thread may call it.
+
+    Args:
+        verify: A further check, which raises ``TlsError``. None: the files only have to load, as in etcd.
+        ca_file: A further file that ``verify`` reads, or "".
+    """
+
+    def __init__(
+        self,
+        world: HasDisk,
+        settings: TlsSettings,
+        verify: Callable[[HasDisk], None] | None = None,
+        ca_file: str = "",
+    ) -> None:
+        self._world = world
+        self._settings = settings._replace(files=None)
+        self._verify = verify
+        own = (settings.cert_file, settings.key_file, settings.client_cert_file, settings.client_key_file)
+        self._paths = [path for path in (*own, settings.trusted_ca_file, ca_file) if path]
+        self._accepted: _Contents | None = None
+
+    def in_use(self) -> HasDisk:
+        return self._accepted or self._world
+
+    def reload(self, *, even_if_unchanged: bool = False) -> str:
+        """See ``TlsFiles.reload``."""
+        try:
+            contents = _Contents({path: read_file(self._world, path) for path in self._paths})
+            if even_if_unchanged or contents != self._accepted:
+                self._check(contents)
+        except OSError as problem:
+            return problem.strerror or str(problem)
+        except TlsError as problem:
+            return str(problem)
+        self._accepted = contents
+        return ""
+
+    def _check(self, contents: _Contents) -> None:
+        if self._verify is not None:
+            self._verify(contents)
+        if contents != self._accepted:  # loading does not depend on the time
+            ServerCredentials(contents, self._settings).context()
+            if self._settings.client_cert_file:
+                ClientCredentials(contents, peer_client_tls(self._settings)).context()
