@@ -73,9 +73,9 @@ from .startup.peers_file import StoredPeers, write_peers
 from .startup.recovery import BootstrapResult, RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
+from .storage.alarm_monitor import AlarmMonitor
 from .storage.data_format import check_directory
 from .storage.descriptor_wait import offload_with_descriptors
-from .storage.space_alarm import SpaceAlarmMonitor
 from .telemetry.advising_probe import with_complete_advice
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
@@ -316,7 +316,7 @@ class _Member:
     COMPONENTS = (
         "replica", "_loop", "_committer", "_snapshots", "_peers", "_peer_server", "_parts.peer_calls",
         "_promoter", "_services", "_v2", "_client_server", "_client_http", "_metrics_http", "_limiters",
-        "_world.budget", "_world.request_memory", "_world.response_memory", "_space_alarm", "_compactor",
+        "_world.budget", "_world.request_memory", "_world.response_memory", "_alarm_monitor", "_compactor",
         "_corruption", "_versions", "_apply_version", "_clock_check", "_peer_http", "_lifecycle",
         "_certificates",
     )  # fmt: skip
@@ -389,7 +389,9 @@ class _Member:
         health = self._services.health_monitor
         self._lifecycle = Lifecycle(world, config, self._parts, self._peers, health, self._is_removal_final)
         compact = self._compactor.compact if config.compacts_near_quota else None
-        self._space_alarm = SpaceAlarmMonitor(world, self.replica, self._services.quota, compact)
+        self._alarm_monitor = AlarmMonitor(
+            world, self.replica, self._services.quota, compact, self._corruption.check_all
+        )
         self._build_peer_server(world, config, self.replica)
         self._build_client_servers(world, config, self.replica, flusher)
         self._subscribe(world, self.replica, self._peers)
@@ -662,7 +664,7 @@ class _Member:
                 self._compactor.run_near_quota, quota_bytes, lambda: self._committer.backend.size_in_use()
             )
         if self._services.quota.auto_disarm:
-            nursery.start_soon(self._space_alarm.run)
+            nursery.start_soon(self._alarm_monitor.run)
         nursery.start_soon(self._corruption.run)
         nursery.start_soon(self._snapshots.run)
         nursery.start_soon(self._peers.run, self._peer_server)
@@ -713,7 +715,7 @@ class _Member:
             urls = (*self._config.listen_client_urls, *self._config.listen_client_http_urls)
             warn_if_unauthenticated(self._world, "client", urls, self._config.client_tls)
         # After a restart with a larger quota, a program whose first write fails might exit before any poll.
-        await self._space_alarm.disarm_if_room()
+        await self._alarm_monitor.disarm_if_room()
         for listener in listeners.client:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()

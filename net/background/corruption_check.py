@@ -280,6 +280,11 @@ class CorruptionCheck:
         """Compare all components except the keys once. Raises alarms and errors as ``check`` does."""
         await self._report(await self._compare_state())
 
+    async def check_all(self) -> None:
+        """Compare the keys and all other components once. Raises alarms and errors as ``check`` does."""
+        await self.check()
+        await self.check_state()
+
     async def check_compaction(self) -> None:
         """Compare the keys at the last compaction once, unless all voters have already agreed on them.
 

@@ -55,8 +55,8 @@ class Health:
         summary: A text for people. It names each voter with a problem, if the cluster has a leader.
         leader: The ID of the leader that a quorum follows; 0 if there is none.
         problems: For each voter's ID, why it does not count, such as "does not respond"; "" if it counts.
-        warnings: A sentence for each member whose certificate or CA expires soon or has expired. They also
-            end the summary, but do not affect the state.
+        warnings: A sentence for each member whose TLS files are unusable, expire soon or have expired. They
+            also end the summary, but do not affect the state.
     """
 
     state: State
@@ -70,6 +70,14 @@ class Health:
     def accepts_writes(self) -> bool:
         """Whether the cluster is known to accept writes."""
         return self.tolerated_failures >= 0
+
+
+def describe_alarm(kind: str, member_id: int, member_name: str = "") -> str:
+    """Return an alarm as a report lists it. Only the remedy for CORRUPT depends on the member."""
+    if kind != "CORRUPT":
+        return kind
+    member = member_name or f"member {member_id:x}"
+    return f"{kind} for {member}"
 
 
 def assess(
@@ -159,7 +167,10 @@ class _Assessment:
             state = State.ALARM
             tolerated = -1
             headline = f"Writes are blocked by alarm {alarms}: fix the cause and disarm it."
-            if alarms == "NOSPACE":
+            if any(alarm.startswith("CORRUPT") for alarm in self._newest.alarms):
+                advice = 'follow the runbook "Recover from a CORRUPT alarm"'
+                headline = f"Writes are blocked by alarm {alarms}: {advice}."
+            elif alarms == "NOSPACE":
                 headline = (
                     "Writes are blocked by alarm NOSPACE: delete data and compact, or raise the quota. "
                     "No task can start until then. With etcd's flags, also disarm the alarm."

@@ -109,7 +109,7 @@ class MemberConfig:
     auto_compaction_retention: float = 0.0
     #: Retain less history if it would fill the quota. It has no flag, and is the default of embedded members.
     compacts_near_quota: bool = False
-    #: Disarm NOSPACE once there is room. It has no flag: embedded members set it, and ``peers`` implies it.
+    #: Disarm alarms whose cause is gone. It has no flag: embedded members set it, and ``peers`` implies it.
     auto_disarm: bool = False
     compaction_batch_limit: int = 1_000  # revisions removed per batch
     compaction_sleep_interval: float = 0.01  # seconds between batches

@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from tercet.core import rpc_errors
+from tercet.core.machine import Alarm
 from tercet.core.wire.proto import cluster_health_pb2 as rpc
 
 from ..background.apply_version import supported_up_to
+from ..common.cluster_health import describe_alarm
 from ..config.member_config import MemberConfig
 from ..replica.fitness import Problem
 from ..replica.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
@@ -75,7 +77,7 @@ class Reporter:
             leader=replica.durable_leader_id,
             applied_index=replica.applied_index,
             voters=[member.id for member in replica.machine.members.voters()],
-            alarms=[alarm.name for alarm in replica.alarms],
+            alarms=[self._describe(alarm) for alarm in replica.alarms],
             peers=[peer for peer in replica.peer_ids() if replica.connected_since(peer) is not None],
             problem=problem or "",
             warning=self._parts.warning(),
@@ -89,6 +91,10 @@ class Reporter:
             internals=self._internals(query.connections_to) if query.with_internals else None,
             load=msgspec.json.encode(self._load()) if query.with_load else b"",
         )
+
+    def _describe(self, alarm: Alarm) -> str:
+        member = self._replica.machine.members.get(alarm.member)
+        return describe_alarm(alarm.name, alarm.member, member.name if member else "")
 
     def _details(self) -> rpc.MemberDetails:
         size, in_use = self._parts.database_size()

@@ -5,7 +5,7 @@ alarm. All members then reject growth until an operator frees space and disarms 
 estimated as in etcd. Unlike in etcd, free pages do not count: the size is the bytes in use at the last commit
 plus the cost of requests admitted since. Far below the limit, no accounting is done.
 
-A member that disarms its alarm by itself (``space_alarm``) raises none while it has the room
+A member that disarms its alarm by itself (``alarm_monitor``) raises none while it has the room
 to disarm it. Otherwise each retry of one oversized request would stop all writes again.
 
 While no quorum has disk space (``net.replica.fitness``), members reject the same requests, but raise no

@@ -38,7 +38,7 @@ from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import timeout_advice, wants_token
 from tercet.net.common.address import read_url
-from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess
+from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess, describe_alarm
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.tls.settings import ClientTls
 
@@ -366,7 +366,7 @@ def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[Membe
             term=state.raftTerm,
             leader=state.leader,
             applied_index=state.raftAppliedIndex,
-            alarms=[name for _, name in _alarms(state)],
+            alarms=[describe_alarm(kind, owner) for owner, kind in _alarms(state)],
             problem=BEHIND if newest - state.raftAppliedIndex > _ETCD_LAG_MAX else "",
             etcd_version=state.version,
             details=MemberDetails(db_in_use=state.dbSizeInUse),

@@ -91,10 +91,13 @@ def test_observer_at_the_end_of_a_chain_does_not_deny_a_quorum_at_the_other_end(
 
 
 def test_alarms_and_membership_are_those_of_the_newest_state() -> None:
-    alarms = ["NOSPACE", "CORRUPT", "NOSPACE"]
+    alarms = ["NOSPACE", "CORRUPT for n3", "NOSPACE"]
     blocked = health_of(*(report(member, alarms=alarms) for member in (1, 2, 3)))
     assert not blocked.accepts_writes
-    assert blocked.summary == "Writes are blocked by alarm CORRUPT and NOSPACE: fix the cause and disarm it."
+    assert blocked.summary == (
+        "Writes are blocked by alarm CORRUPT for n3 and NOSPACE: "
+        'follow the runbook "Recover from a CORRUPT alarm".'
+    )
     isolated = report(3, leader=0, applied_index=5, alarms=alarms)
     grown = health_of(isolated, *(report(member, size=5) for member in (1, 2, 4, 5)))
     assert grown.summary.startswith("Degraded: 4 of 5 voters up; tolerates 1 more failure.")

@@ -1,4 +1,4 @@
-"""Members with ``peers``, and embedded ones, disarm NOSPACE by themselves. Those with etcd's flags do not."""
+"""Members with ``peers``, and embedded ones, disarm alarms by themselves. Those with etcd's flags do not."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ import trio
 import tercet
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.cluster_health_pb2 import ReportsRequest, ReportsResponse
 from tercet.net.client.rpc import RpcClient
-from tercet.net.storage.space_alarm import POLL_SECONDS
+from tercet.net.common.cluster_health import assess
+from tercet.net.storage.alarm_monitor import POLL_SECONDS
 from tercet.sim.cluster import Cluster
+from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation
 
@@ -164,6 +167,42 @@ def test_mistaken_alarm_is_disarmed_unless_it_has_another_type() -> None:
         assert [alarm.kind for alarm in cluster.replicas["n1"].alarms] == [rpc.CORRUPT]
 
     run(test, members=1, expects=["corruption alarm"])
+
+
+async def accuse_and_remove_n3(cluster: Cluster, client: RpcClient) -> None:
+    member_id = cluster.replicas["n3"].member_id
+    request = rpc.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="CORRUPT")
+    await call_unary(client, "Maintenance/Alarm", request)
+    assert await alarms_after_a_poll(cluster) == 1
+    response = await client.call(
+        "/tercetpb.ClusterHealth/Reports", ReportsRequest(), ReportsResponse.FromString
+    )
+    assert "CORRUPT for n3: follow the runbook" in assess({}, (), response.reports).summary
+    cluster.allow_removal("n3")
+    cluster.shut_down("n3")
+    await cluster.sim.sleep(3)
+    await call_unary(client, "Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=member_id))
+
+
+@pytest.mark.parametrize(("has_peers", "alarms"), [(True, 0), (False, 1)])
+def test_removal_ends_a_corrupt_alarm_except_with_etcd_flags(has_peers: bool, alarms: int) -> None:
+    async def test(cluster: Cluster, client: RpcClient) -> None:
+        await accuse_and_remove_n3(cluster, client)
+        assert await alarms_after_a_poll(cluster) == alarms
+
+    run(test, has_peers=has_peers, expects=["corruption alarm"])
+
+
+def test_removal_of_the_wrong_member_leaves_an_alarm() -> None:
+    async def test(cluster: Cluster, client: RpcClient) -> None:
+        await accuse_and_remove_n3(cluster, client)
+        machine = cluster.replicas["n1"].machine
+        cluster.stop_observing()
+        DIVERGENCES["auth roles"](machine)
+        await alarms_after_a_poll(cluster)
+        assert corrupt_members(machine) == [0]
+
+    run(test, expects=["corruption alarm"])
 
 
 async def fill_embedded(db: tercet.Client) -> range:

@@ -14,8 +14,8 @@ from tercet.core.machine import Alarm
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.channel import Identity
 from tercet.net.replica.pending import Done
+from tercet.net.storage.alarm_monitor import POLL_SECONDS, AlarmMonitor
 from tercet.net.storage.quota import Quota
-from tercet.net.storage.space_alarm import POLL_SECONDS, SpaceAlarmMonitor
 
 from tests.support.net.idle_replica import (
     Responder,
@@ -40,7 +40,14 @@ class Member:
         self.compactions: list[int] = []
         self.world: Any = SimpleNamespace(clock=trio, probe=RecordingProbe())
         quota = Quota(replica, lambda: (self.size, self.size), 100, auto_disarm=True)
-        self.monitor = SpaceAlarmMonitor(self.world, replica, quota, self.compact if may_compact else None)
+        self.monitor = AlarmMonitor(
+            self.world, replica, quota, self.compact if may_compact else None, self.check
+        )
+        self.can_check = False
+
+    async def check(self) -> None:
+        if not self.can_check:
+            raise rpc_errors.TIMEOUT.fresh()
 
     async def compact(self, revision: int) -> bool:
         self.compactions.append(revision)
@@ -84,3 +91,20 @@ async def test_full_leader_compacts_once_to_the_revision_of_the_previous_poll(
     assert not member.replica.alarms
     assert member.compactions == ([10] if is_leader and may_compact else [])
     assert len(member.world.probe.logged) == 1
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+async def test_full_leader_disarms_for_removed_members_only_after_a_complete_check(
+    autojump_clock: MockClock, is_leader: bool, nursery: trio.Nursery
+) -> None:
+    member = Member(is_leader=is_leader)
+    lasting = (Alarm(0, rpc.CORRUPT), Alarm(HEALTHY, rpc.CORRUPT))
+    alarms = (*lasting, Alarm(8, rpc.NOSPACE), Alarm(8, rpc.CORRUPT), Alarm(9, 77))
+    member.replica.machine.alarms = alarms
+    member.replica.machine.members.removed.update({8: None, 9: None})
+    nursery.start_soon(member.monitor.run)
+    await trio.sleep(2.5 * POLL_SECONDS)
+    assert member.replica.alarms == alarms
+    member.can_check = True
+    await trio.sleep(3 * POLL_SECONDS)
+    assert member.replica.alarms == (lasting if is_leader else alarms)
