@@ -160,11 +160,12 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "The --{{ $labels.flag }} of {{ $labels.instance }} expires within 30 days or is unreadable."
+          summary: "The --{{ $labels.flag }} of {{ $labels.instance }} expires within 30 days or is unusable."
           description: >-
             After it expires, new TLS connections fail, including those between members. Repeat your `tercet certs`
             command with `--renew` and copy the files; members reload them without a restart (runbook "Enable TLS").
-            Renew the clients' certificates too, which members cannot monitor.
+            Renew the clients' certificates too, which members cannot monitor. If the files are unusable,
+            `tercet top` shows the error. Repair them before you restart the member.
 
       - alert: TercetTimersSuspended
         expr: max by (job, machine) (tercet_machine_suspended_timers{job="tercet"}) > 0
@@ -187,3 +188,15 @@ groups:
           description: >-
             A restore would lose all writes since the last backup. Check `journalctl -u tercet-backup`, the timer, and
             that the node exporter reads /var/cache/tercet-backup (runbook "Schedule backups").
+
+      - alert: TercetBackupHistoryShrinks
+        expr: >-
+          tercet_backup_snapshots{job="tercet-backup"}
+          < max_over_time(tercet_backup_snapshots{job="tercet-backup"}[7d]) / 2
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} snapshots, less than half of its peak in the last week."
+          description: >-
+            A restore can no longer go back as far. `journalctl -u tercet-backup` lists the snapshots that were deleted
+            to make room. Enlarge the disk, or give the backups their own volume (runbook "Schedule backups").

@@ -221,6 +221,10 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     (prometheus.backups / "new").write_text(stale)
     (prometheus.backups / "new").replace(prometheus.backups / "backup.prom")
     expect("TercetCertificateExpires", "TercetBackupMissing")
+    (prometheus.backups / "snapshots.prom").write_text("tercet_backup_snapshots 48\n")
+    wait_until("the count is scraped", lambda: prometheus.query("tercet_backup_snapshots == 48"))
+    (prometheus.backups / "snapshots.prom").write_text("tercet_backup_snapshots 23\n")
+    expect("TercetBackupHistoryShrinks")
 
     call = {"machine": "failing", "method": "run", "arguments": "[2]"}
     wait_until("a timer is set", lambda: cluster.members[0].http("/v3/machine/call", call))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import configparser
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -120,7 +121,10 @@ def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -
     assert abs(int(recorded.split()[1]) - time.time()) < 600
     (tmp_path / "backup.prom").unlink()
     assert not run_backup(f"{cluster.endpoints},{cluster.endpoints}", tmp_path)  # too many endpoints
-    assert [path.name for path in tmp_path.iterdir() if path.suffix in (".prom", ".part")] == []
+    assert [path.name for path in tmp_path.iterdir() if path.suffix in (".prom", ".part")] == [
+        "snapshots.prom"
+    ]
+    assert (tmp_path / "snapshots.prom").read_text() == "tercet_backup_snapshots 48\n"
     kept = sorted(tmp_path.glob("*.db"))
     assert len(kept) == 48
     status = subprocess.check_output(["etcdctl", "snapshot", "status", kept[-1]], text=True)
@@ -154,26 +158,50 @@ def disk_with_snapshots(mount_point: Path, size_mib: int) -> Iterator[Path]:
 
 
 @pytest.mark.costly
-def test_backup_service_leaves_the_member_its_space_and_keeps_the_newest_snapshot(tmp_path: Path) -> None:
-    def check(endpoint: str, *, disk_mib: int, is_saved: bool, kept_hours: list[int]) -> None:
-        with disk_with_snapshots(tmp_path, disk_mib) as disk:
-            assert run_backup(endpoint, disk) == is_saved
-            assert sorted(int(path.name[9:11]) for path in disk.glob("2020*")) == kept_hours
-            assert len(list(disk.glob("*Z.db*"))) == len(kept_hours) + is_saved
-            assert (disk / "manual.db").exists()
+@pytest.mark.parametrize(("is_shared", "quota_mib", "free_mib", "is_saved", "kept_hours"), [
+    pytest.param(True, 8, 222, True, [2, 3], id="the member's 228 MiB"),
+    pytest.param(True, 4096, 222, True, [0, 1, 2, 3], id="quota beyond the disk"),
+    pytest.param(True, 4096, 199, True, [1, 2, 3], id="room to double"),
+    pytest.param(True, 8, 71, True, [3], id="minimum"),
+    pytest.param(True, 8, 60, False, [0, 1, 2, 3], id="deleting cannot help"),
+    pytest.param(False, 8, 222, True, [0, 1, 2, 3], id="own volume"),
+    pytest.param(False, 8, 0, True, [1, 2, 3], id="full own volume"),
+])  # fmt: skip
+def test_backup_service_deletes_only_what_makes_needed_room(
+    tmp_path: Path, is_shared: bool, quota_mib: int, free_mib: int, is_saved: bool, kept_hours: list[int]
+) -> None:
+    with disk_with_snapshots(tmp_path, 340) as disk:
+        cluster = Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={quota_mib << 20}"])
+        if is_shared:
+            owner_pid = disk.parts[2]
+            cluster.members[0].program[:0] = [
+                "nsenter",
+                "-t",
+                owner_pid,
+                "-U",
+                "-m",
+                "--preserve-credentials",
+            ]
+        with cluster:
+            with open(disk / "manual.db", "wb") as filler:
+                os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - (free_mib << 20))
+            assert run_backup(cluster.endpoints, disk) == is_saved
+        assert sorted(int(path.name[9:11]) for path in disk.glob("2020*")) == kept_hours
+        assert len(list(disk.glob("*Z.db*"))) == len(kept_hours) + is_saved
+        assert (disk / "manual.db").exists()
 
-    with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
-        # The member's space is 228 MiB.
-        check(cluster.endpoints, disk_mib=238, is_saved=True, kept_hours=[2, 3])
-        check(cluster.endpoints, disk_mib=100, is_saved=True, kept_hours=[3])
-        check(cluster.endpoints, disk_mib=80, is_saved=False, kept_hours=[3])
-    check(cluster.endpoints, disk_mib=238, is_saved=False, kept_hours=[0, 1, 2, 3])
-    check(cluster.endpoints, disk_mib=16, is_saved=False, kept_hours=[3])
 
-    with disk_with_snapshots(tmp_path, 16) as disk:
+@pytest.mark.costly
+def test_backup_service_makes_room_for_a_stopped_member_only_if_it_can(tmp_path: Path) -> None:
+    endpoint = f"unix://{tmp_path}/stopped"
+    with disk_with_snapshots(tmp_path, 206) as disk:
+        (disk / "link").hardlink_to(disk / "20200101T000000Z.db")
+        assert not run_backup(endpoint, disk)
+        assert len(list(disk.glob("*Z.db"))) == 4
+        (disk / "link").unlink()
         for path in list(disk.glob("2020*")):  # as after the clock was set back
             path.rename(disk / path.name.replace("2020", "2999"))
-        assert not run_backup(cluster.endpoints, disk)
+        assert not run_backup(endpoint, disk)
         assert [path.name for path in disk.glob("*Z.db")] == ["29990101T030000Z.db"]
 
 

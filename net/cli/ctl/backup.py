@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import shutil
 import subprocess
+from collections.abc import Sequence
+from contextlib import closing
 from datetime import UTC, datetime
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final
 
 import click
 
+from ...common.address import read_url
 from ...common.portable import limit_own_file_size, require_unix
 from ...common.python_command import python_command
 from ...storage.quota import DEFAULT_QUOTA_BYTES
+from ...tls.settings import ClientTls
+from .tls import tls_context
 
 _TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
 _NAME_PATTERN: Final = "????????T??????Z.db"
@@ -23,6 +31,10 @@ _QUOTA_FACTOR: Final = 3.5
 _LOG_BYTES: Final = 200 << 20
 #: One more segment of the log, and a margin.
 _LOG_BYTES_MIN: Final = 80 << 20
+#: The snapshot of a small database consists mostly of partly filled pages.
+_SNAPSHOT_OVERHEAD_BYTES: Final = 1 << 20
+_METRICS_SECONDS: Final = 30.0  # Fixed: the backup continues without the metrics.
+_METRICS_BYTES_MAX: Final = 16 << 20
 
 
 @click.command()
@@ -30,23 +42,36 @@ _LOG_BYTES_MIN: Final = 80 << 20
 def backup(directory: Path) -> None:
     """Save a snapshot in DIRECTORY, named after the time in UTC, and keep up to 48.
 
-    The command first deletes the oldest snapshots until the disk has room for the new one and for the member.
-    It never deletes the newest. Set ETCDCTL_ENDPOINTS to the member on this host. The other variables of
-    tercetctl also apply, such as ETCDCTL_CACERT.
+    The command first deletes the oldest snapshots if that makes needed room: for the new one, and for a
+    member on the same disk. It never deletes the newest. Set ETCDCTL_ENDPOINTS to the member on this host.
+    The other variables of tercetctl also apply, such as ETCDCTL_CACERT.
     """
     require_unix()
     for interrupted in directory.glob(f"{_NAME_PATTERN}.part"):
         interrupted.unlink()
     query = subprocess.run([*_TERCETCTL, "endpoint", "status", "-w", "json"], stdout=subprocess.PIPE)
     if query.returncode:
-        _make_room(directory, _LOG_BYTES)  # a full disk may be what keeps the member from starting
+        _make_room(directory, [_LOG_BYTES])  # a full disk may be what keeps the member from starting
         raise click.ClickException("no snapshot was saved, because the member did not report its size")
-    status = json.loads(query.stdout)[0]["Status"]
+    report = json.loads(query.stdout)[0]
+    status = report["Status"]
     used_bytes = status["dbSizeInUse"]
-    quota_bytes = max(status.get("dbSizeQuota", DEFAULT_QUOTA_BYTES), used_bytes)
-    growth_bytes = int(_QUOTA_FACTOR * quota_bytes) + _LOG_BYTES - status["dbSize"]
-    _make_room(directory, growth_bytes + used_bytes)
-    _save(directory, used_bytes)
+    if _may_share_disk(directory, report["Endpoint"], status["dbSize"]):
+        quota_bytes = max(status.get("dbSizeQuota", DEFAULT_QUOTA_BYTES), used_bytes)
+        reserved_bytes = used_bytes + _LOG_BYTES_MIN  # to defragment, and to extend the log
+        # If the disk is too small for the quota, the database can at least double until the next backup.
+        goals = [
+            int(_QUOTA_FACTOR * size) + _LOG_BYTES - status["dbSize"] + used_bytes
+            for size in (quota_bytes, min(quota_bytes, 2 * used_bytes))
+        ]
+        goals.append(reserved_bytes)
+    else:
+        reserved_bytes = 0
+        goals = []
+    # A snapshot may be larger than the database, so prefer room for twice that size.
+    goals += [reserved_bytes + size + _SNAPSHOT_OVERHEAD_BYTES for size in (2 * used_bytes, used_bytes)]
+    _make_room(directory, goals)
+    _save(directory, used_bytes, reserved_bytes)
     excess_count = max(0, len(list(directory.glob(_NAME_PATTERN))) - _SNAPSHOTS_MAX)
     for snapshot in _older_snapshots(directory)[:excess_count]:
         snapshot.unlink()
@@ -66,21 +91,64 @@ def _older_snapshots(directory: Path) -> list[Path]:
     return future[:-1] + past[:-1]
 
 
-def _make_room(directory: Path, needed_bytes: int) -> None:
-    """Delete the oldest snapshots until ``needed_bytes`` are free, or only the newest is left."""
+def _may_share_disk(directory: Path, endpoint: str, database_bytes: int) -> bool:
+    """Return False only if the free space of the member's disks clearly differs from that of ``directory``.
+
+    Device numbers would not do: the volumes of one ZFS or Btrfs pool have their own, but share their space.
+    """
+    try:
+        values = re.findall(rb"^tercet_disk_free_bytes\S* (\S+)$", _read_metrics(endpoint), re.MULTILINE)
+        reported = [float(value) for value in values]
+    except (OSError, ValueError, HTTPException):
+        return True
+    free_bytes = shutil.disk_usage(directory).free
+    # Since its measurement, the member may have copied its database and extended its log.
+    tolerance_bytes = database_bytes + _LOG_BYTES
+    return not reported or any(abs(value - free_bytes) <= tolerance_bytes for value in reported)
+
+
+def _read_metrics(endpoint: str) -> bytes:
+    """Return the member's metrics. Raises ``OSError``, ``ValueError`` or ``HTTPException``."""
+    address = read_url(endpoint)
+    if address.path:
+        return b""
+    ca_file, cert_file, key_file = (
+        os.environ.get(f"ETCDCTL_{name}", "") for name in ("CACERT", "CERT", "KEY")
+    )
+    is_secure = bool(ca_file or cert_file) if address.secure is None else address.secure
+    connection: HTTPConnection
+    if is_secure:
+        context = tls_context(ClientTls(ca_file, cert_file, key_file))
+        connection = HTTPSConnection(address.host, address.port, timeout=_METRICS_SECONDS, context=context)
+    else:
+        connection = HTTPConnection(address.host, address.port, timeout=_METRICS_SECONDS)
+    with closing(connection):
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read(_METRICS_BYTES_MAX)
+
+
+def _make_room(directory: Path, goals: Sequence[int]) -> None:
+    """Delete the oldest snapshots to reach the largest of ``goals`` (free bytes) that is within reach."""
     # Measure once, because some file systems report freed space only after a delay.
     free_bytes = shutil.disk_usage(directory).free
+    sizes = {}
     for snapshot in _older_snapshots(directory):
+        status = snapshot.lstat()
+        if status.st_nlink == 1 and status.st_blocks:  # deleting a link frees nothing
+            sizes[snapshot] = status.st_blocks * 512
+    reachable_bytes = free_bytes + sum(sizes.values())
+    needed_bytes = max((goal for goal in goals if goal <= reachable_bytes), default=0)
+    for snapshot, size in sizes.items():
         if free_bytes >= needed_bytes:
             return
-        free_bytes += snapshot.stat().st_size
+        free_bytes += size
         snapshot.unlink()
-        click.echo(f"deleted {snapshot} to leave the member its disk space")
+        click.echo(f"deleted {snapshot}, because {needed_bytes:,} bytes must be free")
 
 
-def _save(directory: Path, used_bytes: int) -> None:
-    """Save a snapshot, unless the member could then no longer defragment or extend its log."""
-    room_bytes = shutil.disk_usage(directory).free - used_bytes - _LOG_BYTES_MIN
+def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> None:
+    """Save a snapshot, unless it would leave less than ``reserved_bytes`` free."""
+    room_bytes = shutil.disk_usage(directory).free - reserved_bytes
     if room_bytes < used_bytes:
         raise click.ClickException(
             f"{directory} lacks {used_bytes - room_bytes:,} bytes for a snapshot; enlarge the disk"

@@ -32,6 +32,7 @@ def run_backup(endpoint: str, directory: Path) -> bool:
     """Run the backup unit with all its files in ``directory``, and return whether it succeeded."""
     variables = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
         "ETCDCTL_ENDPOINTS": endpoint, "ETCDCTL_DIAL_TIMEOUT": "60s",
         "STATE_DIRECTORY": str(directory), "CACHE_DIRECTORY": str(directory),
     }  # fmt: skip
