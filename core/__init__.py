@@ -15,7 +15,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     mvcc
     wire  wal  trace
     raft  rpc_errors  data_format
-    assignment  errors  group  incarnation  row_key  row_schedule  suggest
+    assignment  errors  group  incarnation  row_key  suggest
 """
 
 # Code that can run in a simulation uses ``World.build`` instead.

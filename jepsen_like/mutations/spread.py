@@ -8,22 +8,15 @@ from functools import partial
 from tercet.core.assignment import Candidate
 from tercet.net.client.lease import Lease
 from tercet.net.client.recipes.spread import view
-from tercet.net.client.recipes.spread.claim import Claim
+from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.spread.participant import Participant
 from tercet.net.client.recipes.spread.supervisor import Supervisor
 from tercet.net.client.rpc.values import Delete, Put
-from tercet.net.common.task_events import Reason
 from tercet.net.embed.in_process import LocalClient
 
 from .mutation import Mutation, replaced
 
 _missing_writes = Participant._missing_writes
-_drain = Claim.drain
-
-
-def _keep_after_unknown_write(self: Claim, reason: Reason) -> None:
-    if reason is not Reason.UNKNOWN_WRITE:
-        _drain(self, reason)
 
 
 def _release_when_cancelled(self: Participant, lease: Lease) -> Iterator[Put | Delete]:
@@ -43,7 +36,7 @@ MUTATIONS = (
         "Tercet",
         "A task starts again with the same token, although a write of its last run may still arrive.",
         "a task that ends after a write with an unknown outcome",
-        partial(replaced, Claim, "drain", _keep_after_unknown_write),
+        partial(replaced, Run, "has_unknown_write", property(lambda _: False)),
         world="simulated",
     ),
     Mutation(

@@ -467,12 +467,12 @@ class Client:
     @overload
     def spread(
         self, name: str, keys: Table[Key, Any], task: Callable[[*Ts, Key, LockHandle], Awaitable[object]],
-        *args: *Ts, ttl: int = 5, node: str | None = None, limit: int | None = None, grace: float = 0,
+        *args: *Ts, ttl: int = 5, node: str | None = None,
     ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
     @overload
     def spread(
         self, name: str, keys: Iterable[str], task: Callable[[*Ts, str, LockHandle], Awaitable[object]],
-        *args: *Ts, ttl: int = 5, node: str | None = None, limit: int | None = None, grace: float = 0,
+        *args: *Ts, ttl: int = 5, node: str | None = None,
     ) -> AbstractAsyncContextManager[Spread]: ...  # fmt: skip
     def spread(
         self,
@@ -482,10 +482,8 @@ class Client:
         *args: *Ts,
         ttl: int = 5,
         node: str | None = None,
-        limit: int | None = None,
-        grace: float = 0,
     ) -> AbstractAsyncContextManager[Spread]:
-        """Keep one task running for each key, on the nodes that are inside this ``async with`` block.
+        """Keep one endless task running for each key, on the nodes that are inside this ``async with`` block.
 
         A task is cancelled when its key moves, its node loses its lease, or the body ends. A task that raises
         or returns starts again after a pause, and one that keeps failing moves to another node. The logger
@@ -501,9 +499,6 @@ class Client:
             args: The first arguments of ``task``.
             ttl: Seconds until the keys of a node move if it dies or loses contact with the cluster.
             node: This node's name in a ``Placement``. None: the embedded member's name, or ``HOST:PID``.
-            limit: The most tasks that this node runs at a time, >= 1. The others wait. None: no limit.
-            grace: Seconds >= 0 for which tasks may finish when their keys move or the body ends normally.
-                A lost lease, an exception of the body or a cancellation ends that time immediately.
 
         Returns:
             A context manager that yields a ``Spread``, which reports the owners and the live nodes.
@@ -520,7 +515,7 @@ class Client:
             node = self._member_name or process_name()
         has_table = isinstance(keys, TableField)
         runner = Runner(self._client.world, name, node, bind_task(name, task, args), has_table=has_table)
-        return Supervisor(self._client, runner, keys, ttl=ttl, limit=limit, grace=grace).hold()
+        return Supervisor(self._client, runner, keys, ttl).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:
         """Return the leader election called ``name``, to campaign in it or to observe its leader."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import sqlite3
 import time
 from collections.abc import AsyncIterator
@@ -83,130 +81,25 @@ async def test_feeds_move_when_their_node_dies(world: tercet.SimulatedWorld) -> 
             assert await db.get("headlines/news") == "NEWS"
 
 
-@pytest.mark.parametrize("cancels", [True, False])
-@pytest.mark.parametrize("compares_input", [True, False])
 @simulate_once
-async def test_reused_key_gets_the_new_result_only_if_the_input_is_compared(
-    world: tercet.SimulatedWorld, compares_input: bool, cancels: bool
-) -> None:
-    async def render_during_resubmission(text: str) -> str:
-        if text == "old":
-            started.set()
-            await resubmitted.wait()
-        return text.upper()
+async def test_feed_is_retried_and_polled_until_its_row_is_deleted(world: tercet.SimulatedWorld) -> None:
+    attempts: list[str] = []
 
-    started = trio.Event()
-    resubmitted = trio.Event()
-    source = source_with("Pages")
-    if not compares_input:
-        source = source.replace("self.pending.get(name) == text", "name in self.pending")
-    recipe = load(source, render=render_during_resubmission)
-    async with cluster(world, recipe.Pages) as db:
-        world.host("worker", run_worker, recipe)
-        await db.call(recipe.Pages.submit, "home", "old")
-        await started.wait()
-        with world.cut("worker", "n1"):  # the worker sends its result before it learns of the change
-            if cancels:
-                await db.call(recipe.Pages.cancel, "home")
-            await db.call(recipe.Pages.submit, "home", "new")
-            resubmitted.set()
-            await trio.sleep(0.1)
-        assert await recipe.wait_for_page(db, "home") == ("NEW" if compares_input else "OLD")
-
-
-@simulate_once
-async def test_wait_ends_with_its_own_job(world: tercet.SimulatedWorld) -> None:
-    async def cancel_later() -> None:
-        await trio.sleep(0.5)
-        await db.call(recipe.Pages.cancel, "draft")
-
-    async def expect(name: str, result: str | None) -> None:
-        assert await recipe.wait_for_page(db, name) == result
-
-    recipe = load(source_with("Pages"), render=render)
-    async with cluster(world, recipe.Pages) as db:
-        await db.call(recipe.Pages.submit, "home", "text")
-        await db.call(recipe.Pages.submit, "draft", "text")
-        world.host("worker", run_worker, recipe)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(expect, "home", "TEXT")
-            nursery.start_soon(expect, "draft", None)
-            nursery.start_soon(cancel_later)
-        await expect("home", "TEXT")  # it has already ended
-        await expect("unknown", None)
-
-
-@pytest.mark.parametrize(("workers", "has_lock"), [(1, True), (3, True), (1, False)])
-@simulate_once
-async def test_job_that_kills_its_process_is_set_aside_alone_only_with_the_lock(
-    world: tercet.SimulatedWorld, workers: int, has_lock: bool
-) -> None:
-    healthy = {"ant", "bee", "cat", "eel", "fox", "gnu"}
-    drawn: set[str] = set()
-    kills = 0
-
-    async def draw(job: str) -> None:
-        nonlocal kills
-        await trio.sleep(0.5)
-        if job == "damaged":
-            kills += 1
-            os.kill(os.getpid(), signal.SIGKILL)
-        await trio.sleep(1)
-        drawn.add(job)
-
-    source = source_with("Pictures")
-    if not has_lock:
-        source = source.replace("trio.Lock()", "nullcontext()")
-    recipe = load(source, draw=draw)
-    async with cluster(world, recipe.Pictures) as db:
-        for job in [*sorted(healthy), "damaged"]:
-            await db.call(recipe.Pictures.add, job)
-        for number in range(workers):
-            world.host(f"worker{number}", run_worker, recipe)
-        await trio.sleep(45)
-        set_aside = set(await db.call(recipe.Pictures.list_set_aside))
-    assert kills == 4
-    assert drawn == (healthy if has_lock else set())
-    assert set_aside == {"damaged"} | (healthy - drawn)
-
-
-@pytest.mark.parametrize("end", ["raises", "is cancelled"])
-@simulate_once
-async def test_run_that_its_process_survives_does_not_count(world: tercet.SimulatedWorld, end: str) -> None:
-    runs = 0
-
-    async def draw(_job: str) -> None:
-        nonlocal runs
-        runs += 1
-        if end == "raises":
-            raise ConnectionError
-        await trio.sleep_forever()
-
-    recipe = load(source_with("Pictures"), draw=draw)
-    async with cluster(world, recipe.Pictures) as db:
-        await db.call(recipe.Pictures.add, "cat")
-        for _ in range(5):
-            with trio.move_on_after(1):
-                await recipe.serve(db)
-        assert runs >= 5
-        assert await db.call(recipe.Pictures.list_set_aside) == []
-
-
-@simulate_once
-async def test_order_is_retried_until_it_is_shipped(world: tercet.SimulatedWorld) -> None:
-    attempts: list[int] = []
-
-    async def send_parcel(number: int) -> None:
-        attempts.append(number)
+    async def download(feed: str) -> str:
+        attempts.append(feed)
         if len(attempts) == 1:
             raise ConnectionError
+        return "headline"
 
-    recipe = load(source_with("Shop"), send_parcel=send_parcel)
-    async with cluster(world, recipe.Shop) as db:
-        await db.call(recipe.Shop.order, 1, "tea")
-        with trio.move_on_after(5):
-            await recipe.serve(db)
-    assert attempts == [1, 1]
+    recipe = load(source_with("poll"), download=download)
+    async with cluster(world, recipe.Reader) as db:
+        world.host("worker", run_worker, recipe)
+        await db.call(recipe.Reader.follow, "news", "World news")
+        await trio.sleep(3)
+        assert await db.get("headlines/news") == "headline"
+        await db.call(recipe.Reader.unfollow, "news")
+        await trio.sleep(60)
+    assert attempts == ["news", "news"]
 
 
 @simulate_once

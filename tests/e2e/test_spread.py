@@ -17,9 +17,8 @@ import pytest
 import trio
 
 import tercet
-from tercet.core import row_schedule
 from tercet.net.client import lease
-from tercet.net.client.recipes.spread import participant
+from tercet.net.client.recipes.spread import pacer, participant
 
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import TIMEOUT
@@ -54,7 +53,7 @@ def library(request: pytest.FixtureRequest) -> str:
 def run(open_client: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(lease, "REVOKE_SECONDS", TIMEOUT)  # a busy host must not make a revocation fail
     monkeypatch.setattr(participant, "PAUSE_SECONDS", 0.005)
-    monkeypatch.setattr(row_schedule, "PAUSE_SECONDS", 0.005)
+    monkeypatch.setattr(pacer, "PAUSE_SECONDS", 0.005)
 
     async def main(scenario: Scenario) -> None:
         async with open_client() as db:
@@ -170,23 +169,6 @@ def test_task_that_ends_is_reported_and_restarted_alone(run: Run, caplog: pytest
     assert "the task of 'returns' in spread 'work' has returned, and starts again" in caplog.messages
 
 
-def test_tasks_within_the_limit_can_write_during_the_grace_period(run: Run) -> None:
-    started: list[str] = []
-
-    async def task(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
-        started.append(key)
-        while await db.range(prefix=f"{PREFIX}nodes/"):  # noqa: ASYNC110
-            await anyio.sleep(0.01)
-        await db.put(f"finished/{key}", "", held=held)
-
-    async def scenario(nodes: Nodes) -> None:
-        async with nodes.db.spread("work", KEYS, task, nodes.db, ttl=TTL, limit=2, grace=TTL):
-            await until(lambda: len(started) == 2)
-        assert await nodes.db.delete(prefix="finished/") == len(started) == 2
-
-    run(scenario)
-
-
 def test_any_callable_gets_its_arguments_and_context_unchanged(run: Run) -> None:
     variable = ContextVar[str]("variable")
     calls: list[tuple[object, ...]] = []
@@ -282,13 +264,6 @@ def test_invalid_input_is_rejected_before_any_write(run: Run) -> None:
         ({"name": ""}, ValueError, "the name must have"),
         ({"node": 1}, TypeError, "the node's name must be a string"),
         ({"ttl": 0.5}, ValueError, "ttl must be a whole number"),
-        ({"limit": 0}, ValueError, "limit must be at least 1"),
-        ({"limit": 1.5}, TypeError, "limit must be a whole number"),
-        ({"limit": True}, TypeError, "limit must be a whole number"),
-        ({"grace": None}, TypeError, "grace must be a number of seconds"),
-        ({"grace": -1}, ValueError, "grace must be a finite number"),
-        ({"grace": float("inf")}, ValueError, "grace must be a finite number"),
-        ({"grace": float("nan")}, ValueError, "grace must be a finite number"),
         ({"task": None}, TypeError, "spread calls `await task"),
         ({"task": lambda key: None}, TypeError, "too many positional arguments"),
         ({"task": lambda db, key, held: None}, TypeError, r"<lambda>\(db, key, held\) .* 2 arguments"),
@@ -327,27 +302,6 @@ async def test_embedded_member_exports_the_metrics_of_its_tasks(tmp_path: Path) 
                 assert b'tercet_spread_tasks{block="work"} 4' in probe.metrics.render()
             assert b'tercet_spread_tasks{block="work"} 0' in probe.metrics.render()
             assert b'tercet_spread_task_ends_total{block="work",reason="left"} 4' in probe.metrics.render()
-
-
-async def test_embedded_member_exports_the_metrics_of_its_backlog(tmp_path: Path) -> None:
-    async def task(key: str, held: tercet.LockHandle) -> None:
-        if not failed:
-            failed.append(key)
-            raise ConnectionError
-        await anyio.sleep_forever()
-
-    def gauge(name: str) -> float:
-        _, _, rest = probe.metrics.render().decode().partition(f'tercet_spread_{name}{{block="work"}} ')
-        return float(rest.split()[0])
-
-    failed: list[str] = []
-    with member_options(tmp_path) as options:
-        async with tercet.member(**options) as db:
-            probe: Any = db._client.world.probe
-            async with db.spread("work", KEYS, task, ttl=TTL, limit=1):
-                await until(lambda: (gauge("waiting_rows"), gauge("failing_rows")) == (3, 1))
-                assert gauge("longest_wait_seconds") > 0
-            assert gauge("waiting_rows") == gauge("failing_rows") == gauge("longest_wait_seconds") == 0
 
 
 async def test_thread_of_a_task_can_write_with_its_own_client(tmp_path: Path) -> None:

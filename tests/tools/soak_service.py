@@ -75,7 +75,7 @@ async def _serve(flags: dict[str, Any], output: TextIO) -> None:
         tercet.member(
             machines=[Counter, Heartbeats], log_outputs=["stderr"], log_level="info", **flags
         ) as db,
-        db.spread("soak", Heartbeats.tasks, _write_heartbeats, db, ttl=5, limit=len(_TASKS), grace=0.5),
+        db.spread("soak", Heartbeats.tasks, _write_heartbeats, db, ttl=5),
         trio.open_nursery() as nursery,
     ):
         for kind in RATES:

@@ -218,8 +218,8 @@ def test_node_without_permission_keeps_no_key_from_the_others(insufficient: str)
                 async with db.spread("work", KEYS, nodes.run, "y"):
                     pass
             await grant(root, "READWRITE")
-            async with db.spread("work", KEYS, nodes.run, "y", limit=3, grace=20):
-                await nodes.until_shares(y=3)
+            async with db.spread("work", KEYS, nodes.run, "y"):
+                await nodes.until_shares(y=4)
                 await grant(root, insufficient)
                 await nodes.join("x")
                 await nodes.until_shares(7, x=4)

@@ -245,7 +245,7 @@ def test_rows_that_do_not_fail_are_logged_only_at_debug(log: list[str], caplog: 
 
 def test_tasks_follow_the_rows_of_a_restored_cluster() -> None:
     async def test(env: ClusterEnv, db: tercet.Client, tasks: Any) -> None:
-        async with db.spread("work", Jobs.rows, tasks.run, "x", limit=2, grace=60):
+        async with db.spread("work", Jobs.rows, tasks.run, "x"):
             await until_keys(tasks, 0, 1)
             snapshot = await save_snapshot(db)
             await db.call(Jobs.change, [2], [0])
@@ -297,7 +297,7 @@ def test_node_that_may_not_read_the_table_keeps_no_bucket() -> None:
                 async with user.spread("work", Jobs.rows, tasks.run, "y"):
                     pytest.fail("the body has started")
             await grant(root, "READ")
-            async with user.spread("work", Jobs.rows, tasks.run, "y", limit=2, grace=10):
+            async with user.spread("work", Jobs.rows, tasks.run, "y"):
                 await until(lambda: "y" in tasks.shares())
                 await grant(root, "WRITE")
                 await tasks.until_shares(7, x=20)

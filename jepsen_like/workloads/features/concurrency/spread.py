@@ -1,9 +1,9 @@
 """Change the nodes, tasks and rows of a ``spread`` block, one step at a time.
 
 After each step, the block must become *stable*: all nodes are settled, their shares differ by at most one
-unless a key is declined, each key has one task on its owner unless that is at its limit, and no other task
-runs. If no fault or earlier decline has interfered, the step must have cancelled no more tasks than it needs.
-``spread_tasks`` checks exclusion, fencing and the limit.
+unless a key is declined, each key has one task on its owner, and no other task runs. If no fault or earlier
+decline has interfered, the step must have cancelled no more tasks than it needs.
+``spread_tasks`` checks exclusion and fencing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from typing import Any, Final, Literal
 import trio
 
 from tercet.net.client.recipes.spread.runner import LOGGER
-from tercet.net.client.recipes.spread.table_view import bucket_of
 from tercet.net.client.recipes.spread.view import Placement, Spread, View
 from tercet.net.client.rpc import RpcClient
 from tercet.net.statemachine.definition import definition_of
@@ -33,8 +32,6 @@ from .spread_tasks import Chores, TaskRun, Tasks
 _TTL: Final = 2
 _KEYS: Final = 5  # the shares of 2 or 3 nodes are unequal
 _STEPS_MIN: Final = 2
-_LIMITS: Final = (2, _KEYS, _KEYS)
-_GRACE_SECONDS: Final = (0.0, 0.3)
 _FAILURES_MAX: Final = 3  # of one key in a row, before it must move
 _CALL_FAULTS: Final = [fault for fault in CallFault if fault is not CallFault.OUTAGE]
 _workload = partial(feature_workload, checks="one task for each key", gateway=False, bursts=("slow-backend",))
@@ -73,7 +70,7 @@ class _Block:
         self.feature = group.feature
         self.is_table = is_table
         self.name = self.feature.name()
-        self.tasks = Tasks(group, self.name, limit=self.feature.rng.choice(_LIMITS))
+        self.tasks = Tasks(group, self.name)
         self.staying, self.leaving, self.crashing = group.participants
         self.view = View(self.feature.client, self.name)
         self.keys: list[Any] = [self._new_key() for _ in range(_KEYS)]
@@ -115,14 +112,13 @@ class _Block:
     def _enter(self, node: str, client: RpcClient) -> AbstractAsyncContextManager[Spread]:
         keys: Any = Chores.rows if self.is_table else self.keys
         task = partial(self.tasks.run, client, node)
-        grace = self.feature.rng.choice(_GRACE_SECONDS)
         db = OpenClient(client)
-        return db.spread(self.name, keys, task, ttl=_TTL, node=node, limit=self.tasks.limit, grace=grace)
+        return db.spread(self.name, keys, task, ttl=_TTL, node=node)
 
     async def _run_node(self, node: str, client: RpcClient) -> None:
         self.is_disturbed |= node == "embedded"
         scope = self.nodes[node] = trio.CancelScope()
-        exits_normally = self.feature.rng.random() < 0.5  # only then do its tasks get their grace period
+        exits_normally = self.feature.rng.random() < 0.5
         try:
             with nullcontext() if exits_normally else scope, self.group.collecting_errors():
                 async with self._enter(node, client):
@@ -137,28 +133,19 @@ class _Block:
 
     # -- checks -----------------------------------------------------------------------------------
 
-    def _waiting_keys(self, placement: Placement) -> set[Any]:
-        """Return the keys that have no task because their owners are at the limit."""
-        encode = definition_of(Chores).tables["rows"].key.encode_for_insert
-        waiting = set()
-        for key in self.keys:
-            owner = placement.owners.get(bucket_of(encode(key)) if self.is_table else key)
-            if owner is not None and not self.tasks.free_places(owner):
-                waiting.add(key)
-        return waiting - {run.key for run in self.tasks.running}
-
     async def _wait_for_successors(self, what: str, runs: list[TaskRun]) -> None:
-        """Wait until the key of each run has another task, or waits for a place."""
+        """Wait until the key of each run has another task."""
 
-        def have_successors(placement: Placement) -> bool:
+        def have_successors() -> bool:
             restarted = {run.key for run in self.tasks.running if run not in runs}
-            return {run.key for run in runs} <= restarted | self._waiting_keys(placement)
+            return {run.key for run in runs} <= restarted
 
-        await self.follower.until(what, have_successors)
+        await self.group.until(what, have_successors)
 
     def _is_stable(self, placement: Placement) -> bool:
         nodes = sorted(["stays", *self.nodes])
         runs = self.tasks.running
+        ended = [run.held for run in self.tasks.started if run not in runs]
         shares = Counter(placement.owners.values())
         owners = {self.view.claim_key(key): node for key, node in placement.owners.items()}
         is_even = all(abs(shares[node] - len(owners) / len(nodes)) < 1 for node in nodes)
@@ -166,11 +153,12 @@ class _Block:
             sorted(placement.nodes) == nodes
             and not any(scope.cancel_called for scope in self.nodes.values())
             and (is_even or bool(placement.failing))
-            and Counter(run.key for run in runs) == Counter(set(self.keys) - self._waiting_keys(placement))
-            and all(owners.get(run.held.key) == run.node and run.held.claim.starts_rows for run in runs)
+            and Counter(run.key for run in runs) == Counter(self.keys)
+            and all(owners.get(run.held.key) == run.node for run in runs)
             and not any(run.held.lost or run.ending for run in runs)
-            # The cancelled write of a run that has ended can still make its node release the bucket.
-            and not any(run.held.pending_calls for run in self.tasks.started if run not in runs)
+            # A write of a run that has ended can still make its node release the bucket.
+            and not any(held.pending_calls for held in ended)
+            and not any(held.has_unknown_write and not held.claim.lost for held in ended)
         )
 
     async def _wait_until_stable(self, step: str) -> None:

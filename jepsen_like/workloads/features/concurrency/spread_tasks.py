@@ -71,19 +71,15 @@ class TaskRun:
 
 
 class Tasks:
-    """The runs of one block, on all of its nodes. Each node may have ``limit`` at a time."""
+    """The runs of one block, on all of its nodes."""
 
-    def __init__(self, group: ClientGroup, name: str, limit: int) -> None:
-        self.limit = limit
+    def __init__(self, group: ClientGroup, name: str) -> None:
         self.running: list[TaskRun] = []  # including those in their cleanup
         self.started: list[TaskRun] = []
         self._group = group
         self._feature = group.feature
         self._name = name
         self._last_writer: dict[str | int, int] = {}  # by key, the start of the newest run that has written
-
-    def free_places(self, node: str) -> int:
-        return self.limit - sum(run.node == node for run in self.running)
 
     async def run(self, client: RpcClient, node: str, key: str | int, held: LockHandle) -> None:
         """The task of every key."""
@@ -110,12 +106,10 @@ class Tasks:
             raise Rejected("the workload lets this task fail")
 
     async def _check_start(self, db: Client, run: TaskRun) -> None:
-        """Check the limit, and that the key's earlier runs have ended or expired, and can write no more."""
+        """Check that the key's earlier runs have ended or expired, and can write no more."""
         feature = self._feature
         earlier = [other for other in self.started if other.key == run.key]
         self.started.append(run)
-        text = f"node {run.node} runs more than {self.limit} tasks of {self._name}"
-        feature.check(self.free_places(run.node) >= 0, text, run.hold.since)
         if not earlier or run.held.lost:
             return
         what = f"{self._name}/{run.key}"

@@ -10,7 +10,6 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.common.task_events import Reason
-from tercet.net.common.wakeup import Waker
 
 from ...conflict import Conflict
 from ...encoding import decode
@@ -48,23 +47,8 @@ class Claim(_Cancellable):
         super().__init__(key, revision, lease)
         self.is_deleted = False
         self.is_slow_to_end = False
-        self.has_grace = False
-        self.drain_reason: Reason | None = None  # set during the grace period
-        self.changed = Waker()  # woken when that period begins, and when a run ends in it
         self.tasks: trio.Nursery  # of its runs and their calls
         self.running: dict[Run, object] = {}  # each with the key that its task was given
-
-    @property
-    def starts_rows(self) -> bool:
-        return self.drain_reason is None and not self.lost
-
-    def drain(self, reason: Reason) -> None:
-        """Start no further rows, and cancel the running ones after the grace period, if there is one."""
-        if not self.has_grace:
-            self.cancel(reason)
-        elif self.drain_reason is None:
-            self.drain_reason = reason
-            self.changed.wake()
 
 
 @dataclass(slots=True, eq=False)

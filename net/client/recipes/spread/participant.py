@@ -3,6 +3,8 @@
 The node compares the rows that it should have with its view, and writes the difference. Each write requires
 that its rows are as in the view, and a task starts only once the view shows its claim. So a lost response
 or a late request needs no special treatment.
+
+A full database accepts a release, but no claim. So a node checks for space before it lets a key move.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError, Unavailable
-from tercet.core.rpc_errors import TOO_MANY_OPERATIONS, RpcRejected, Status
+from tercet.core.rpc_errors import NO_SPACE, TOO_MANY_OPERATIONS, RpcRejected, Status
 from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.tasks import in_background
 
@@ -122,17 +124,8 @@ class Participant:
         finally:
             self._runner.limiter.end_all_intervals()
 
-    async def drain(self) -> None:
-        """Take no more keys, and wait until the tasks have ended, within their grace period or after it."""
-        self._is_leaving = True
-        self._withdrawal = self._withdrawal or Reason.LEFT
-        for claim in self._serving.values():
-            claim.drain(Reason.LEFT)
-        self._notify()
-        await self._wait_until(lambda: not self._serving)
-
-    def decline(self, key: str, error_name: str) -> None:
-        """Decline a key that this node serves, and release it if another node is willing to take it."""
+    def decline(self, key: str, error_name: str) -> bool:
+        """Decline a key, without releasing it. Return whether another node is willing to take it."""
         now = self._clock.monotonic()
         last = self._declines.get(key)
         if last is None or now >= last.ends_at:
@@ -140,16 +133,24 @@ class Participant:
             if last is not None and now < last.ends_at + DECLINE_SECONDS_MAX:
                 seconds = min(2 * last.seconds, DECLINE_SECONDS_MAX)
             self._declines[key] = _Decline(seconds, now + seconds, error_name)
-        if self._view.willing_nodes(key) - {self._lease_id}:
-            self._serving[key].drain(Reason.REBALANCED)
+        return bool(self._view.willing_nodes(key) - {self._lease_id})
 
-    async def wait_for_round_trip(self) -> None:
-        """Wait for what a renewal needs: a response of the leader, and one of the program's event loop."""
-        with suppress(TercetError):
-            await self._client.get(
-                self._view.claim_key(""), timeout=min(self._ttl, self._client.request_timeout)
-            )
-        await self._client.wait_for_application()
+    async def is_database_full(self) -> bool:
+        """Return whether a claim would now be rejected for lack of space. This waits out an outage."""
+        while True:
+            try:
+                await self._check_space()
+            except TercetError as error:
+                if not is_transient(error):
+                    return error == NO_SPACE
+                await self._clock.sleep(PAUSE_SECONDS)
+            else:
+                return False
+
+    async def _check_space(self) -> None:
+        """Raise ``NO_SPACE`` if the database is full, or any other error of a write. Change nothing."""
+        never_run = [Put(self._view.claim_key(""), b"")]  # the quota applies to both branches
+        await self._client.txn((), (), never_run, idempotent=True)
 
     async def _run(self) -> None:
         async with trio.open_nursery() as self._tasks:
@@ -216,8 +217,6 @@ class Participant:
         async with in_background(partial(self._follow_assignment, lease)):
             try:
                 await self._wait_until(lambda: self._withdrawal is not None)
-                # After ``drain``, the tasks are not cancelled yet.
-                await self._wait_until(lambda: all(claim.lost for claim in self._serving.values()))
             finally:
                 self._withdraw(Reason.LEASE_ENDED)
             await self._wait_until(lambda: not self._serving, lease.ttl)
@@ -304,7 +303,12 @@ class Participant:
                     await self._wait_until(lambda: self._is_leaving, _COLLECT_SECONDS * other_nodes)
                     self._cancel_deleted(lease)
                     self._share = dict.fromkeys(view.reassign(lease.id))
-                self._start_and_drain(lease)
+                self._start_claimed(lease)
+                if surplus := self._surplus_claims():
+                    await self._check_space()
+                    for claim in surplus:
+                        claim.cancel(Reason.REBALANCED)
+                    continue  # the view may have changed during the request
                 writes = list(islice(self._missing_writes(lease), self._batch_size))
                 if not writes:
                     await self._changed.wait()
@@ -343,16 +347,18 @@ class Participant:
                 claim.cancel(Reason.CLAIM_DELETED)
                 del self._claims[key]
 
-    def _start_and_drain(self, lease: Lease) -> None:
-        """Start the tasks of new claims, and drain the keys that must move."""
+    def _start_claimed(self, lease: Lease) -> None:
+        """Start the tasks of new claims."""
         for key, row in self._view.claims.get(lease.id, {}).items():
             if key not in self._claims:
                 self._claims[key] = Claim(row.key, row.create_revision, lease)
                 # Otherwise the request has arrived late, and the claim is released without a task.
                 if key in self._share and key not in self._serving and self._withdrawal is None:
                     self._start(key, row)
-            elif key not in self._share:
-                self._claims[key].drain(Reason.REBALANCED)
+
+    def _surplus_claims(self) -> list[Claim]:
+        """Return the claims that are not cancelled yet, although their keys must move."""
+        return [claim for key, claim in self._serving.items() if key not in self._share and not claim.lost]
 
     def _missing_writes(self, lease: Lease) -> Iterator[Put | Delete]:
         """Yield the pending writes of this node. A decline must not follow the release of its key."""

@@ -56,21 +56,14 @@ async def test_run_is_lost_when_it_ends_or_with_its_claim_or_lease(claim: Claim)
     ended, cancelled, running = (Run(claim) for _ in range(3))
     ended.end()
     cancelled.cancel(Reason.ROW_DELETED)
-    assert (ended.lost, cancelled.lost, running.lost, claim.starts_rows) == (True, True, False, True)
-    claim.drain(Reason.LEFT)
+    assert (ended.lost, cancelled.lost, running.lost, claim.lost) == (True, True, False, False)
+    claim.cancel(Reason.LEFT)
     claim.cancel(Reason.PAUSED)
-    assert (running.lost, claim.starts_rows, claim.reason) == (True, False, Reason.LEFT)
+    assert (running.lost, claim.lost, claim.reason) == (True, True, Reason.LEFT)
     assert claim.cancel_scope.cancel_called and running.exclusive_seconds() > 1
     claim.is_deleted = True
     assert running.exclusive_seconds() == 0
     assert Run(new_claim(client_world("test"), seconds=0)).lost
-
-
-async def test_grace_period_keeps_its_first_reason_and_cancels_nothing(claim: Claim) -> None:
-    claim.has_grace = True
-    claim.drain(Reason.REBALANCED)
-    claim.drain(Reason.LEFT)
-    assert (claim.lost, claim.starts_rows, claim.drain_reason) == (False, False, Reason.REBALANCED)
 
 
 @pytest.mark.parametrize("loop", ["same", "other"])

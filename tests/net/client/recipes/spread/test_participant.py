@@ -99,7 +99,7 @@ async def test_node_sends_only_the_necessary_requests(env: RecipeEnv) -> None:
     assert len(env.client.events) == 2
     y = await join(env, "y", "ab")
     await trio.sleep(1)
-    assert (sorted(x.keys + y.keys), env.client.take_calls()) == (["a", "b"], ["Txn"])
+    assert (sorted(x.keys + y.keys), env.client.take_calls()) == (["a", "b"], ["Txn", "Txn"])
     await x.block.leave()
     assert (x.block.state, y.keys, env.log.warnings) == ("left", "ab", [])
     assert [event.reason for event in env.task_events] == [Reason.REBALANCED, Reason.LEFT]
@@ -264,25 +264,12 @@ async def test_cancelled_node_tries_only_once_to_revoke_its_lease(env: RecipeEnv
         assert x.block.state == "left"
 
 
-@recipe_test
-async def test_draining_node_unlists_itself_and_never_joins_again(env: RecipeEnv) -> None:
-    x = await join(env)
-    claim = x.claims["a"]
-    claim.has_grace = True
-    env.nursery.start_soon(x.participant.drain)
-    await settle()
-    assert (claim.drain_reason, claim.lost, await rows(env, "nodes/")) == (Reason.LEFT, False, [])
-    claim.cancel(Reason.LEFT)
-    await trio.sleep(1)
-    assert (x.keys, await rows(env), env.log.warnings) == ("", [], [])
-
-
 @pytest.mark.parametrize("delayed", ["Txn", "events"])
 @recipe_test
-async def test_node_that_drains_while_it_joins_starts_no_task(env: RecipeEnv, delayed: str) -> None:
+async def test_node_that_leaves_while_it_joins_starts_no_task(env: RecipeEnv, delayed: str) -> None:
     with env.client.delaying(delayed):
         x = await join(env)
-        await x.participant.drain()
+        await x.block.cancel()
     await settle()
     assert (x.started, await rows(env)) == ([], [])
 
@@ -349,10 +336,11 @@ async def test_node_settles_after_its_ttl_or_after_a_departure(env: RecipeEnv) -
 @recipe_test
 async def test_declined_key_moves_only_to_a_willing_node(env: RecipeEnv) -> None:
     x = await join(env)
-    x.participant.decline("a", "OSError")
+    assert not x.participant.decline("a", "OSError")
     y = await join(env, "y", ttl=2)
     assert not x.started[0].held.lost
-    x.participant.decline("a", "KeyError")
+    assert x.participant.decline("a", "KeyError")
+    x.claims["a"].cancel(Reason.REBALANCED)
     await settle()
     assert (y.keys, (await placement(env)).failing) == ("a", {"a": {"x": "OSError"}})
     await trio.sleep(2.5)  # y settles
@@ -434,3 +422,11 @@ async def test_node_that_leaves_during_a_write_deletes_its_listing_first(env: Re
         await x.block.leave()
     await settle()
     assert (await placement(env)).moves == {"a": ("x", "left")}
+
+
+@pytest.mark.parametrize("error", [NO_SPACE, PERMISSION_DENIED, None])
+@recipe_test
+async def test_check_for_space_waits_out_an_outage(env: RecipeEnv, error: Exception | None) -> None:
+    env.client.errors["Txn"] = [NO_LEADER, tercet.OutcomeUnknown("no response"), error]
+    assert await Node(env, "x", []).participant.is_database_full() == (error is NO_SPACE)
+    assert not await rows(env)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
-from math import inf
 from typing import Any
 
 import pytest
 import trio
 
 import tercet
-from tercet.core.row_schedule import BATCH_MIN, FAILURES_MAX
-from tercet.net.client.recipes.spread import supervisor, table_view
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.recipes.spread import table_view
+from tercet.net.client.recipes.spread.supervisor import FAILURES_MAX
 from tercet.net.common.task_events import Reason
 
 from tests.support.net.client.recipes import (
@@ -39,45 +38,16 @@ async def fail_with_unknown_outcome() -> None:
 
 
 @recipe_test
-async def test_invalid_options(env: RecipeEnv) -> None:
-    invalid: dict[type[Exception], list[dict[str, Any]]] = {
-        TypeError: [{"limit": True}, {"limit": 1.0}, {"grace": True}, {"grace": "1"}],
-        ValueError: [{"limit": 0}, {"grace": -1}, {"grace": inf}],
-    }
-    for error, cases in invalid.items():
-        for options in cases:
-            with pytest.raises(error, match=next(iter(options))):
-                env.db.spread("work", ["a"], Tasks().run, "x", **options)
-
-
-@pytest.mark.parametrize(
-    ("grace", "reason", "seconds"), [(0, Reason.LEFT, 0), (0.5, Reason.LEFT, 0.5), (5, Reason.RETURNED, 1)]
-)
-@recipe_test
-async def test_exit_waits_for_the_running_row_or_the_grace_period(
-    env: RecipeEnv, grace: float, reason: Reason, seconds: float
-) -> None:
-    await env.other.call(Jobs.change, [1, 2], [])
-    probe: Any = env.client.world.probe
-    async with env.db.spread("work", Jobs.rows, work_for, 2.2, limit=1, grace=grace):
-        await trio.sleep(1.2)
-        assert probe.gauges["tercet_spread_waiting_rows"] == 1
-        left_at = trio.current_time()
-    assert seconds <= trio.current_time() - left_at < seconds + 0.2
-    assert (env.end_reasons(), probe.gauges["tercet_spread_waiting_rows"]) == ([reason], 0)
-
-
-@recipe_test
 async def test_runs_follow_the_rows(env: RecipeEnv) -> None:
     tasks = Tasks()
     await env.other.call(Jobs.change, [], [])
-    async with env.db.spread("work", Jobs.rows, tasks.run, "x", limit=1):
+    async with env.db.spread("work", Jobs.rows, tasks.run, "x"):
         await settle()
         await env.other.call(Jobs.change, [1, 2, 3], [])
-        await until_keys(tasks, 1, seconds=0.1)
+        await until_keys(tasks, 1, 2, 3, seconds=0.1)
         tasks.cleanup_seconds = 2
-        await env.other.call(Jobs.change, [], [1, 2])
-        await until_keys(tasks, 3, seconds=2.1)
+        await env.other.call(Jobs.change, [], [1])
+        await until_keys(tasks, 2, 3, seconds=2.1)
         tasks.cleanup_seconds = 0
         [warning] = env.log.warnings
         assert "row-deleted" in warning and env.end_reasons() == [Reason.ROW_DELETED]
@@ -103,13 +73,13 @@ async def test_task_gets_the_result_of_deleting_its_own_row(env: RecipeEnv) -> N
 @recipe_test
 async def test_stale_rows_get_no_second_run(env: RecipeEnv, has_new_claim: bool) -> None:
     await env.other.call(Jobs.change, [1, 2], [])
-    await env.enter(env.db.spread("work", Jobs.rows, work_for, 0.2, limit=1))
+    await env.enter(env.db.spread("work", Jobs.rows, work_for, 0.2))
     with env.client.delaying("TableKeys response"):
         await env.other.call(Jobs.clear)
         if has_new_claim:
             await env.other.delete(prefix=PREFIX + "owners/")
         await trio.sleep(1)
-        assert len(env.end_reasons()) == (1 if has_new_claim else 2)
+        assert len(env.end_reasons()) == 2
 
 
 @pytest.mark.parametrize(("error", "tokens"), [("OSError", 1), ("OutcomeUnknown", FAILURES_MAX), (None, 1)])
@@ -152,38 +122,8 @@ async def test_unknown_write_of_a_lost_claim_is_no_failure(env: RecipeEnv) -> No
     assert (env.end_reasons(), env.log.warnings) == ([Reason.LEFT], [])
 
 
-@pytest.mark.parametrize("is_slow", [False, True])
 @recipe_test
-async def test_batches_of_starts_grow_while_round_trips_are_fast(env: RecipeEnv, is_slow: bool) -> None:
-    tasks = Tasks()
-    started: list[int] = []
-
-    async def wait_for_application() -> None:
-        await trio.sleep(0.2 if is_slow and len(started) > 1 else 0.06)
-        started.append(len(tasks.started))
-
-    vars(env.client)["wait_for_application"] = wait_for_application
-    async with env.db.spread("work", list(map(str, range(25))), tasks.run, "x"):
-        await tasks.until_shares(2, x=25)
-    growth = [later - earlier - BATCH_MIN for earlier, later in pairwise(started)]
-    assert growth[:4] == ([0, 1, 0, 0] if is_slow else [0, 1, 2, 3])
-    assert env.client.calls.count("Range") >= len(started)
-
-
-@pytest.mark.parametrize(("keys", "warnings"), [("a", 0), ("ab", 2)])
-@recipe_test
-async def test_full_node_warns_periodically_if_rows_wait(
-    env: RecipeEnv, monkeypatch: pytest.MonkeyPatch, keys: str, warnings: int
-) -> None:
-    monkeypatch.setattr(supervisor, "FULL_WARNING_SECONDS", 1.5)
-    monkeypatch.setattr("tercet.net.common.warning_limiter.INTERVAL_SECONDS", 0.1)
-    async with env.db.spread("work", list(keys), Tasks().run, "x", limit=1):
-        await trio.sleep(4.5)
-    assert len(env.log.warnings) == warnings
-
-
-@recipe_test
-async def test_row_does_not_start_if_its_claim_is_lost_within_its_batch(env: RecipeEnv) -> None:
+async def test_row_does_not_start_if_its_claim_is_lost_while_it_waits(env: RecipeEnv) -> None:
     tokens: list[int] = []
 
     async def task(key: int, held: Any) -> None:
@@ -196,3 +136,90 @@ async def test_row_does_not_start_if_its_claim_is_lost_within_its_batch(env: Rec
     async with env.db.spread("work", Jobs.rows, task):
         await until(lambda: len(tokens) >= 3, 1)
     assert tokens[0] < tokens[1] == tokens[2]
+
+
+@recipe_test
+async def test_row_that_is_inserted_again_does_not_wait_for_its_old_pause(env: RecipeEnv) -> None:
+    await env.other.call(Jobs.change, [1], [])
+    async with env.db.spread("work", Jobs.rows, work_for, 0):
+        await until(lambda: len(env.end_reasons()) == 4)
+        await settle()
+        await env.other.call(Jobs.clear)
+        await settle()
+        await env.other.call(Jobs.change, [1], [])
+        await until(lambda: len(env.end_reasons()) == 6, 0.4)
+
+
+@pytest.mark.parametrize("has_older_task", [False, True])
+@recipe_test
+async def test_third_consecutive_failure_declines_unless_an_older_task_runs(
+    env: RecipeEnv, has_older_task: bool
+) -> None:
+    async def task(key: int, held: tercet.LockHandle) -> None:
+        if key == 1:
+            await trio.sleep_forever()
+        if len(env.end_reasons()) != 1:
+            raise OSError
+
+    await env.other.call(Jobs.change, [1] if has_older_task else [], [])
+    async with env.db.spread("work", Jobs.rows, task) as work:
+        await settle()
+        await env.other.call(Jobs.change, [2], [])
+        await until(lambda: len(env.end_reasons()) == 4)
+        await trio.sleep(0.6)
+        assert not (await work.placement()).failing
+        await until(lambda: len(env.end_reasons()) == 5)
+        await trio.sleep(0.6)
+        assert bool((await work.placement()).failing) != has_older_task
+
+
+async def set_full(env: RecipeEnv, is_full: bool) -> None:
+    request = rpc.AlarmRequest(action="ACTIVATE" if is_full else "DEACTIVATE", alarm="NOSPACE", memberID=1)
+    await env.rpc.call(
+        "/etcdserverpb.Maintenance/Alarm", request, rpc.AlarmResponse.FromString, idempotent=True
+    )
+
+
+@recipe_test
+async def test_failing_key_stays_while_the_database_is_full(env: RecipeEnv) -> None:
+    async def fail(key: str, held: tercet.LockHandle) -> None:
+        raise OSError
+
+    tasks = Tasks()
+    await env.enter(env.db.spread("work", ["a"], fail))
+    await env.enter(env.other.spread("work", ["a"], tasks.run, "y"))
+    await set_full(env, True)
+    await until(lambda: len(env.end_reasons()) > FAILURES_MAX, 2)
+    await set_full(env, False)
+    await tasks.until_shares(3, y=1)
+
+
+@recipe_test
+async def test_shares_stay_uneven_while_the_database_is_full(env: RecipeEnv) -> None:
+    tasks = Tasks()
+    await env.enter(env.db.spread("work", ["a", "b"], tasks.run, "x"))
+    with env.client.delaying("events"):
+        await env.enter(env.other.spread("work", ["a", "b"], tasks.run, "y"))
+        await set_full(env, True)
+    await trio.sleep(1)
+    assert tasks.shares() == {"x": 2}
+    await set_full(env, False)
+    await tasks.until_shares(1, x=1, y=1)
+
+
+@recipe_test
+async def test_unknown_write_stops_only_its_row_while_the_database_is_full(env: RecipeEnv) -> None:
+    async def task(key: Any, held: tercet.LockHandle) -> None:
+        if key == 1 and not env.end_reasons():
+            await set_full(env, True)
+            await held.fenced_call(fail_with_unknown_outcome)
+        await tasks.run("x", key, held)
+
+    tasks = Tasks()
+    await env.other.call(Jobs.change, [1, 2], [])
+    async with env.db.spread("work", Jobs.rows, task):
+        await trio.sleep(1)
+        await until_keys(tasks, 2, seconds=0.1)
+        await set_full(env, False)
+        await until_keys(tasks, 1, 2, seconds=4)
+        assert all(task.held.revision > tasks.started[0].held.revision for task in tasks.running)
