@@ -161,6 +161,7 @@ nav:
           - reference/api/client.md
           - reference/api/recipes.md
           - reference/api/state-machines.md
+          - reference/api/jobs.md
           - reference/api/errors.md
           - reference/api/testing.md
           - reference/api/strategies.md

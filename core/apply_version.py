@@ -26,8 +26,11 @@ from .rpc_errors import RpcRejected, Status, undecodable
 INITIAL: Final = 4
 #: A follower may forward a batch of commands in which each has its own idempotency key and lock.
 BATCHED_OPTIONS: Final = 5
+#: Every member serves the workers of job tables. No code branches on this: an older member rejects their
+#: requests (``Options.job_table``), and a new cluster must run jobs before its last member has started.
+JOB_TABLES: Final = 6
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, BATCHED_OPTIONS + 1)
+SUPPORTED: Final = range(INITIAL, JOB_TABLES + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

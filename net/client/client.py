@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import PurePath
 from types import TracebackType
@@ -34,6 +34,8 @@ from .recipes.semaphore import SemaphoreQueue
 from .recipes.spread.runner import Runner
 from .recipes.spread.supervisor import Supervisor
 from .recipes.spread.view import Spread
+from .recipes.work.attempt import Attempt
+from .recipes.work.supervisor import WorkerSupervisor, worker_config
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, DeleteResult, KeyValue, Member, Put, Status
@@ -46,6 +48,7 @@ from .watch import WatchStream
 if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import ByPosition, Method
+    from tercet.net.statemachine.jobs.table import JobTable
     from tercet.net.statemachine.table import Table
 
     from .bridges.asyncio_bridge import AsyncioScope
@@ -516,6 +519,37 @@ class Client:
         has_table = isinstance(keys, TableField)
         runner = Runner(self._client.world, name, node, bind_task(name, task, args), has_table=has_table)
         return Supervisor(self._client, runner, keys, ttl).hold()
+
+    def work(
+        self, jobs: JobTable[Key, R], task: Callable[[*Ts, Key, R, Attempt], Awaitable[object]], *args: *Ts,
+        slots: int, labels: Collection[str] = (), grace: float = 0, ttl: int = 5, node: str | None = None,
+    ) -> AbstractAsyncContextManager[None]:  # fmt: skip
+        """Run the jobs of a ``JobTable`` during an ``async with`` block.
+
+        A task that returns finishes its job, unless it was cancelled. If it raises or is interrupted, the job
+        is retried as ``job_options`` describes, so its side effects may happen more than once. There is no
+        timeout: use ``trio.fail_after`` or ``asyncio.timeout`` in the task.
+
+        A task is cancelled if its job is deleted, the worker loses its lease, or the block ends. An outage
+        does not affect the body: the worker joins again by itself. The block ends after all its tasks.
+
+        Args:
+            jobs: The field of the class, as in ``Shop.parcels``.
+            task: Called as ``await task(*args, key, value, held)``, where ``held`` is an ``Attempt``.
+            slots: The most tasks that run at a time, from 1 to 1,000.
+            labels: The worker takes the jobs with one of these, at most 32, and those without a label.
+            grace: The seconds for which running tasks may finish after the body has ended normally.
+            ttl: The whole seconds after which the jobs of this worker are retried if it dies.
+            node: Its name in ``JobStatus``, of at most 80 bytes. None: that of the member, or of the host.
+
+        Raises:
+            TypeError, ValueError: An argument is invalid.
+            Rejected: On entry, the user may not read and write the prefix ``machine/NAME/FIELD.``.
+        """
+        if node is None:
+            node = self._member_name or process_name().partition(":")[0]
+        config = worker_config(jobs, task, args, node, slots, labels)
+        return WorkerSupervisor(self._client, config, ttl=ttl, grace=grace).hold()
 
     def election(self, name: AnyStr) -> Election[AnyStr]:
         """Return the leader election called ``name``, to campaign in it or to observe its leader."""

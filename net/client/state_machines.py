@@ -39,6 +39,7 @@ from .encoding import decode
 from .lease import LeaseLost, check_ttl
 from .observe import is_transient
 from .recipes.mutex import LockHandle, WaitQueue
+from .recipes.work.attempt import Attempt
 from .rpc.batcher import Target
 from .rpc.client import RpcClient
 from .rpc.errors import SessionExpired, Unreachable, rpc_error
@@ -76,6 +77,10 @@ async def call_machine(
     """
     if not isinstance(method, Method) and not (isinstance(method, str) and "." in method):
         raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
+    if isinstance(held, Attempt):
+        machine = method.machine if isinstance(method, Method) else method.partition(".")[0]
+        if machine != held.machine:
+            raise TypeError(f"the held of a job protects only commands of {held.machine}, not of {machine}")
     options = None
     if held is not None or idempotency_key is not None or serializable:
         options = _options(held, idempotency_key, serializable)
@@ -212,7 +217,8 @@ def _options(held: LockHandle | None, idempotency_key: str | None, serializable:
 def _held(held: LockHandle) -> rpc.Held:
     if not hasattr(held, "revision"):
         raise TypeError(f"held must be the handle of a lock, a leadership or a job, got {held!r}")
-    return rpc.Held(key=held.key, create_revision=held.revision, lease=held.lease.id)
+    job_table = held.field if isinstance(held, Attempt) else ""
+    return rpc.Held(key=held.key, create_revision=held.revision, lease=held.lease.id, job_table=job_table)
 
 
 class EventsLost(Rejected):

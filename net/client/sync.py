@@ -97,6 +97,9 @@ class SyncClient:
         def spread(self, *_: object, **__: object) -> None:
             raise TypeError("spread cancels its tasks, so it needs `async with tercet.connect(...)`")
 
+        def work(self, *_: object, **__: object) -> None:
+            raise TypeError("work cancels its tasks, so it needs `async with tercet.connect(...)`")
+
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_") or not hasattr(Client, name):
                 raise AttributeError(f"'SyncClient' object has no attribute {name!r}", name=name, obj=self)

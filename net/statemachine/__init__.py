@@ -5,7 +5,7 @@
                                transaction: the only place where user code runs
 
 ``base``, ``declare`` and ``definition`` describe a class; ``codec``, ``table`` and ``layout`` turn its state
-into rows.
+into rows. ``jobs`` builds job queues from tables.
 
 This package needs no replica. The router, the leader, the rollout of versions and queries belong in
 ``server.machines``.

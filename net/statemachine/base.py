@@ -19,6 +19,9 @@ from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 from .class_checks import members_of
 from .declare import Field, FieldOptions, Method, is_in_call
 from .definition import Definition, UnresolvedType, definition_of
+from .jobs.options import JobOptions, job_options
+from .jobs.rows import PARTS, part_name
+from .jobs.table import JobField
 from .layout import MACHINE_NAME
 from .shape import VERSION_MAX
 from .standalone import Standalone
@@ -38,6 +41,7 @@ _CONTAINER_FACTORIES: dict[str, Callable[[], Any]] = {
 }
 # These match ``str(annotation)``, because an annotation may be a string that cannot be evaluated yet.
 _CONTAINER_ANNOTATION = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
+_JOB_TABLE_ANNOTATION = re.compile(r"(?:<class |ForwardRef\()?'?(?:[\w.]+\.)?JobTable\b")
 _CLASS_VARIABLE_ANNOTATION = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
 
 
@@ -132,7 +136,7 @@ class StateMachine(metaclass=_MachineClass):
 
     def __delattr__(self, name: str) -> None:
         # The instance holds only a decoded copy, so ``del`` would discard the changes and keep the field.
-        if isinstance(getattr_static(type(self), name, None), Field):
+        if isinstance(getattr_static(type(self), name, None), Field | JobField):
             raise TypeError(f"{type(self).__name__}.{name} cannot be deleted: assign an empty value instead")
         super().__delattr__(name)
 
@@ -199,7 +203,7 @@ class StateMachine(metaclass=_MachineClass):
         return self._current().last_event()
 
     def advance_time(self, seconds: float) -> None:
-        """In a unit test, advance ``now`` and fire the timers that become due.
+        """In a unit test, advance ``now``, fire the timers that become due, and make the due jobs ready.
 
         The first error of a timer propagates, and leaves the time at that timer. As in a cluster, the timer
         is then retried later or suspended, unless the error is a ``tercet.Rejected``.
@@ -273,7 +277,7 @@ def _declare_fields(cls: type) -> None:
     members = members_of(cls)
     for name, annotation in annotations.items():
         is_class_variable = _CLASS_VARIABLE_ANNOTATION.match(str(annotation))
-        is_inherited_field = isinstance(members.get(name), Field)
+        is_inherited_field = isinstance(members.get(name), Field | JobField)
         if not is_class_variable and not is_inherited_field:
             _declare_field(cls, name, annotation, assigned=members.get(name, _NO_DEFAULT))
 
@@ -291,6 +295,9 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     """
     if name in vars(StateMachine) or name in _own_annotations(StateMachine):
         raise TypeError(f"{cls.__name__}.{name} would hide an attribute of StateMachine: rename the field")
+    if isinstance(assigned, JobOptions) or _JOB_TABLE_ANNOTATION.match(str(annotation)):
+        _declare_job_table(cls, name, assigned)
+        return
     if isinstance(assigned, FieldOptions):
         options = assigned
     else:
@@ -305,6 +312,23 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
         return
     is_table = options.default is _NO_DEFAULT and default is None
     setattr(cls, name, Field(name, default, options.formerly, is_table=is_table))
+
+
+def _declare_job_table(cls: type, name: str, assigned: Any) -> None:
+    """Install a ``JobField``, and a ``Field`` for each of the tables that store it."""
+    if assigned is _NO_DEFAULT:
+        options = job_options()
+    elif isinstance(assigned, FieldOptions) and assigned.default is _NO_DEFAULT:
+        options = job_options(formerly=assigned.formerly)
+    elif isinstance(assigned, JobOptions):
+        options = assigned
+    else:
+        raise TypeError(f"{cls.__name__}.{name} is a JobTable: assign nothing, or tercet.job_options(...)")
+    setattr(cls, name, JobField(name, options))
+    for part in PARTS:
+        table = part_name(name, part)
+        formerly = part_name(options.formerly, part) if options.formerly else ""
+        setattr(cls, table, Field(table, None, formerly, is_table=True))
 
 
 def _empty_container(cls: type, field: str, annotation: Any) -> Any:

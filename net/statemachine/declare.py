@@ -168,6 +168,16 @@ def is_in_call() -> bool:
     return False
 
 
+def transaction_of(machine: Any) -> Any:
+    """Return the ``Transaction`` through which an instance of a state machine reads the time and its rows."""
+    return machine._current()
+
+
+def standalone_of(machine: Any) -> Any:
+    """Return the ``Standalone`` of an instance in a unit test. Raises ``TypeError`` inside a call."""
+    return machine._standalone()
+
+
 def convert(kind: type, /, *, to_version: int) -> Callable[[F], F]:
     """Declare a static method that converts a stored value of ``kind`` from the previous version.
 

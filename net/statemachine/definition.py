@@ -35,6 +35,9 @@ from .conversion import StampedCodec, StoredForms
 from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
 from .fingerprints import class_fingerprint, fingerprint_of
+from .jobs.methods import JobMethods, is_built_in, job_methods
+from .jobs.rows import part_name, part_types
+from .jobs.table import JobField, JobTable
 from .models import create_decoder, has_models, type_info
 from .schema import Conversions, Schema, Stored, conversions_in, merge_conversions
 from .shape import Shape, arguments_shape, shape_of, table_shape
@@ -152,7 +155,7 @@ class Function:
         The Pydantic models in the result must also pass their validators. Those that the call has read from
         the state (``stored_models``) are exempt, because a validator may have become stricter since.
         """
-        if type(result) is Table:
+        if type(result) in (Table, JobTable):
             result = dict(result.items())
         if self._result_has_dataclass_defaults:
             # A dataclass that an earlier class has stored may lack newer attributes, which the JSON needs.
@@ -334,6 +337,7 @@ class Definition:
         "events",
         "fingerprint",
         "has_upgrade",
+        "job_tables",
         "machine",
         "methods",
         "name",
@@ -373,8 +377,14 @@ class Definition:
         self._field_types = get_type_hints(machine, include_extras=True)  # the type of each field
         self._field_names: list[str] = []  # the names of all fields, in the order of declaration
         self._former_names: dict[str, str] = {}  # the old name of each renamed field, by its new name
+        #: The built-in methods of each ``JobTable``, by its field.
+        self.job_tables: dict[str, JobMethods] = {}
 
-        for name, value in members_of(machine).items():
+        members = members_of(machine)
+        for value in members.values():
+            if isinstance(value, JobField):
+                self._add_job_table(value)
+        for name, value in members.items():
             self._add_member(name, value)
 
         #: The classes that a command may emit, by name.
@@ -410,6 +420,39 @@ class Definition:
         elif isinstance(value, staticmethod | classmethod | FunctionType):
             for converted_class, version in declared_conversions(value):
                 self._add_conversion(name, value, converted_class, version)
+
+    def _add_job_table(self, field: JobField) -> None:
+        """Register the methods of a job table, and the types of its parts."""
+        where = f"{self.machine.__name__}.{field.name}"
+        annotation = self._field_types[field.name]
+        if get_origin(annotation) is not JobTable or len(get_args(annotation)) != 2:
+            raise TypeError(
+                f"{where}: declare a job table with its key and value, as in tercet.JobTable[int, str]"
+            )
+        key_type, value_type = get_args(annotation)
+        for part, item_types in part_types(key_type, value_type).items():
+            self._field_types[part_name(field.name, part)] = GenericAlias(Table, item_types)
+        self.job_tables[field.name] = job_methods(self.machine, field.name, key_type, value_type)
+        for method in self.job_tables[field.name].values():
+            self._add_member(method.name, method)
+        if field.options.on_failure:
+            self._check_on_failure(where, field.options.on_failure, key_type)
+
+    def _check_on_failure(self, where: str, name: str, key_type: Any) -> None:
+        """Raise ``TypeError`` unless a timer can call the command ``name`` with any key of a job table."""
+        method = members_of(self.machine).get(name)
+        if not isinstance(method, Method) or method.is_query:
+            raise TypeError(f"{where}: on_failure={name!r} must name a method with @tercet.command")
+        usage = (
+            f"{where}: on_failure={name!r} is called with only a key, of the type {_TypeAsSource(key_type)!r}"
+        )
+        try:
+            _self, parameter = signature(method.function).bind("self", "key").arguments
+        except TypeError as problem:
+            raise TypeError(f"{usage}: {problem}") from None
+        declared = get_type_hints(method.function, include_extras=True).get(parameter, Any)
+        if declared not in (Any, key_type):
+            raise TypeError(f"{usage}, but {parameter} is declared as {_TypeAsSource(declared)!r}")
 
     def _add_former_name(self, field: str, former_name: str) -> None:
         """Record that a field was renamed. Raises ``TypeError`` if another field has the same former name."""
@@ -491,7 +534,7 @@ class Definition:
         """Return the shape of the arguments of each command, which a timer may hold."""
         shapes = {}
         for method in self.methods.values():
-            if not method.is_query:
+            if not method.is_query and not is_built_in(method.name):
                 shapes[method.name] = arguments_shape(
                     method.parameter_types, method.optional_parameters, self._conversions_by_class
                 )

@@ -198,6 +198,10 @@ class PendingRows(dict[str, Group]):
         """Whether ``take_writes`` would return any."""
         return bool(self._writes)
 
+    def has_written(self, name: str) -> bool:
+        """Return whether the next entry has a write to a group."""
+        return name in self._writes
+
     def take_writes(self) -> dict[str, GroupWrites]:
         """Return the writes since the last call, with one write per row."""
         writes = self._writes

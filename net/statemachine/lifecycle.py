@@ -29,6 +29,7 @@ from .codec import encode
 from .compatibility import Candidate, contents_of, why_unreadable
 from .fingerprints import reset_attempts
 from .idempotency import check_imported_key_row, shift_imported_key_row
+from .jobs.stored import imported_table_row
 from .layout import (
     COMPLETED,
     EVENTS,
@@ -583,6 +584,8 @@ def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
         if row.group == SUBSCRIPTIONS:
             return _imported_subscription(row)
         _check_row_is_decodable(row)
+        if row.group.startswith("."):
+            return imported_table_row(row.group, row.key, row.value, shift_difference)
         return shift_imported_key_row(row.group, row.value, shift_difference)
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid_argument(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None

@@ -13,6 +13,7 @@ from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import RpcError
 
 from .errors import Outcomes
+from .jobs.rows import AttemptId
 
 #: Calls per request.
 CALLS_MAX: Final = 1024
@@ -49,6 +50,20 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     serializable: bool = False
     #: Takes the place of the method. Its result is the position of the subscription.
     subscription: SubscriptionChange | None = None
+    #: If set, ``held`` is an attempt in this job table. An older leader sees a lock that is not held.
+    job_table: str = ""
+
+    @property
+    def lock(self) -> Fence | None:
+        """The lock that the call requires, if any."""
+        return None if self.job_table else self.held
+
+    @property
+    def attempt(self) -> AttemptId | None:
+        """The attempt of a job that must be running, if any."""
+        if self.held is None or not self.job_table:
+            return None
+        return AttemptId(self.job_table, self.held.lease, self.held.create_revision)
 
 
 class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,7 +97,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def locks(self) -> list[Fence]:
         """Return the lock of each call that requires one."""
-        return [options.held for calls in self.groups for options in self.options_of(calls) if options.held]
+        return [options.lock for calls in self.groups for options in self.options_of(calls) if options.lock]
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):

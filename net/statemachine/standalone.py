@@ -17,6 +17,8 @@ from .arguments import encode_arguments, json_decoder_for
 from .declare import Method
 from .definition import definition_of
 from .errors import is_deliberate_rejection
+from .jobs.rows import AttemptId
+from .jobs.table import scheduler_of
 from .layout import EVENTS, Event, PendingRows, Time, Timer
 from .models import create_decoder
 from .rewrite import TimerCall
@@ -45,6 +47,8 @@ class Standalone:
         self._direct_transaction: Transaction | None = None
         #: Whether a command or a query has read the time or set a timer.
         self.uses_time = False
+        #: The ``held`` of the test's calls; see ``JobTable.holding``.
+        self.attempt: AttemptId | None = None
 
     def _scope(self) -> Scope:
         return Scope(self._definition, self._rows, Time(self._time))
@@ -98,9 +102,18 @@ class Standalone:
                 fired_at_this_instant = 0
             if fired_at_this_instant > _TIMERS_PER_INSTANT_MAX:
                 raise RuntimeError(f"the timer {timer.name!r} keeps firing at one instant: give it a delay")
-            self._time = timer.due
+            self._set_time(machine, timer.due)
             self._fire(machine, timer)
-        self._time = end
+        self._set_time(machine, end)
+
+    def _set_time(self, machine: Any, time: float) -> None:
+        """Set the time, and make the jobs ready that are due by then."""
+        self._time = time
+        for field in self._definition.job_tables:
+            wait = 0.0
+            while wait == 0:
+                wait = scheduler_of(getattr(machine, field)).release_due_jobs()
+            self._store_direct_changes(machine)
 
     def _fire(self, machine: Any, timer: Timer) -> None:
         """Remove a due timer and run its command. An exception of the command propagates to the test."""
@@ -152,7 +165,7 @@ class Standalone:
     def _new_transaction(self, method_name: str, arguments: str, timer: Timer | None) -> Transaction:
         function = self._definition.methods[method_name]
         if timer is None:
-            return Transaction(self._scope(), function, arguments)
+            return Transaction(self._scope(), function, arguments, self.attempt)
         return TimerCall(self._scope(), function, arguments, timer=timer)
 
     def _reload_fields(self, machine: Any) -> None:

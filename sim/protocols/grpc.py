@@ -32,7 +32,7 @@ _READ: Final = re.compile(
     r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)"
 )
 #: The reads that a client makes to log in, to choose a member, and to follow a table for ``spread``.
-_ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys")
+_ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys|Attempts")
 #: The keys with which ``spread`` places its tasks. A task's write with ``held`` also names another key.
 SPREAD_PREFIX: Final = b"tercet/spread/"
 #: The fields that name the subject of a request.

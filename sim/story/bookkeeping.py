@@ -12,7 +12,7 @@ from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, SpreadEven
 _NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
 _STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)
 #: Tercet's client sends these by itself. If a program requests a status, that call has a line.
-_OWN_REQUESTS: Final = ("Incarnation", "Status", "TableKeys")
+_OWN_REQUESTS: Final = ("Attempts", "Incarnation", "Status", "TableKeys")
 
 
 def has_only_internal_keys(event: TimelineEvent, lock_prefixes: Sequence[str] = ()) -> bool:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from tercet.net.client.recipes.queue import Job, Queue
     from tercet.net.client.recipes.registry import Registry
     from tercet.net.client.recipes.spread.view import Placement, Spread
+    from tercet.net.client.recipes.work.attempt import Attempt
     from tercet.net.client.rpc.errors import (
         ClusterMismatch,
         ClusterRestored,
@@ -69,6 +70,9 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, convert, field, query
     from tercet.net.statemachine.errors import IdempotencyKeyReused, StateMachineError
+    from tercet.net.statemachine.jobs.options import job_options
+    from tercet.net.statemachine.jobs.rows import JobStatus
+    from tercet.net.statemachine.jobs.table import JobTable
     from tercet.net.statemachine.table import Table, TableItems, TableKeys, TableValues
     from tercet.sim.common.extensions import ServerError
     from tercet.sim.common.violation import PropertyViolation
@@ -86,6 +90,7 @@ if TYPE_CHECKING:
     from tercet.sim.world.user_code import RunawayCall
 
 __all__ = [
+    "Attempt",
     "Client",
     "ClusterFailed",
     "ClusterMismatch",
@@ -107,6 +112,8 @@ __all__ = [
     "History",
     "IdempotencyKeyReused",
     "Job",
+    "JobStatus",
+    "JobTable",
     "Key",
     "KeyField",
     "KeyValue",
@@ -179,6 +186,7 @@ __all__ = [
     "connect_sync",
     "convert",
     "field",
+    "job_options",
     "member",
     "query",
     "reached",
@@ -240,6 +248,10 @@ _EXPORTS = {
     "net.statemachine.base": ("StateMachine",),
     "net.statemachine.declare": ("command", "convert", "field", "query"),
     "net.statemachine.errors": ("IdempotencyKeyReused", "StateMachineError"),
+    "net.statemachine.jobs.options": ("job_options",),
+    "net.statemachine.jobs.rows": ("JobStatus",),
+    "net.statemachine.jobs.table": ("JobTable",),
+    "net.client.recipes.work.attempt": ("Attempt",),
     "net.statemachine.table": ("Table", "TableItems", "TableKeys", "TableValues"),
     "sim.engine.engine": ("Livelock", "SimulationStuck"),
     "sim.engine.escape_guard": ("Escape",),

@@ -36,6 +36,7 @@ import trio
 from tercet.core.errors import TercetError
 
 from ..recipes.spread.claim import Run
+from ..recipes.work.attempt import Attempt
 from ..rpc.batcher import YIELD_TO_CALLERS
 from ..rpc.caller_deadline import BRIDGED_TIMEOUT
 from .asyncio_cancellation import (
@@ -311,7 +312,7 @@ class _BridgeThread(TrioThread):
         self,
         function: Callable[..., Coroutine[Any, Any, Any]],
         *arguments: Any,
-        claim: Run | None = None,
+        claim: Run | Attempt | None = None,
         context: Context | None = None,
     ) -> Any:
         """On Trio: run an asyncio function in a new task on the caller's loop, and return its result.
@@ -358,7 +359,7 @@ class _BridgeThread(TrioThread):
                     await ended.wait()
             return ended.is_set() or not loop.is_running()
 
-        async def end_task_of(claim: Run) -> None:
+        async def end_task_of(claim: Run | Attempt) -> None:
             """Cancel the task once while the claim is exclusive, and repeatedly after its loss."""
             cancel = RepeatedCancellation.cancel_once
             cancel_at = -inf
@@ -486,6 +487,23 @@ class AsyncioProxy:
 
         return to_asyncio(self._thread, self._target.spread(name, keys, run_on_asyncio, **options))
 
+    def work(self, jobs: Any, task: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        """Call ``Client.work``, with the task on asyncio as in ``spread``."""
+        bound = bind_task(getattr(jobs, "name", ""), task, arguments, method="work")
+        context = copy_context()
+
+        async def returns_uncancelled(key: object, value: object, held: Attempt) -> bool:
+            await bound(key, value, held)
+            current = asyncio.current_task()
+            return current is not None and not current.cancelling()
+
+        async def run_on_asyncio(key: object, value: object, held: Attempt) -> None:
+            run = partial(returns_uncancelled, key, value, held)
+            if not await self._thread.call_back(run, claim=held, context=context.copy()):
+                held.end()  # a shutdown that cancels all tasks must not finish their jobs
+
+        return to_asyncio(self._thread, self._target.work(jobs, run_on_asyncio, **options))
+
     def __enter__(self) -> None:
         raise TypeError("this client is asynchronous: write `async with`, or use tercet.connect_sync")
 
@@ -525,7 +543,7 @@ class AsyncioProxy:
 class _ClaimScope:
     """The current task, which runs under a claim of ``spread``. Calls check it as they check a ``_Scope``."""
 
-    def __init__(self, claim: Run, cancellation: RepeatedCancellation) -> None:
+    def __init__(self, claim: Run | Attempt, cancellation: RepeatedCancellation) -> None:
         owner = asyncio.current_task()
         assert owner is not None
         self._owner = owner

@@ -69,25 +69,30 @@ def is_async_method(method: Any) -> bool:
 _is_async_function = lru_cache(maxsize=256)(inspect.iscoroutinefunction)
 
 
+#: For each method that runs tasks: its parameters before the task, and the arguments that it adds.
+_TASK_CONVENTIONS = {"spread": ("name, keys", ("key", "held")), "work": ("jobs", ("key", "value", "held"))}
+
+
 def bind_task(
-    block: str, task: Callable[..., Any], arguments: tuple[object, ...]
-) -> Callable[[str, Any], Any]:
-    """Bind the first arguments of a task of ``Client.spread``. Raise ``TypeError`` if they do not fit."""
-    usage = "spread calls `await task(*args, key, held)`"
+    block: str, task: Callable[..., Any], arguments: tuple[object, ...], method: str = "spread"
+) -> Callable[..., Any]:
+    """Bind the first arguments of a task of a client's ``method``. Raise ``TypeError`` if they do not fit."""
+    leading, added = _TASK_CONVENTIONS[method]
+    usage = f"{method} calls `await task(*args, {', '.join(added)})`"
     if not callable(task):
-        raise TypeError(f"{usage}, but the task in spread(name, keys, task, *args) is {task!r}")
+        raise TypeError(f"{usage}, but the task in {method}({leading}, task, *args) is {task!r}")
     name = getattr(task, "__name__", "task")
     signature = inspect.signature(task, follow_wrapped=False)
     try:
-        signature.bind(*arguments, "key", "held")
+        signature.bind(*arguments, *added)
     except TypeError as error:
-        count = len(arguments) + 2
+        count = len(arguments) + len(added)
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
 
-    def call(key: str, held: Any) -> Any:
+    def call(key: object, *others: object) -> Any:
         SPREAD_TASK.set((block, str(key)))
         # This check needs a call, because a lambda or a decorator may return a coroutine.
-        running = task(*arguments, key, held)
+        running = task(*arguments, key, *others)
         if not inspect.isawaitable(running):
             kind = type(running).__name__
             raise TaskNotAsync(f"{usage}, but {name} returned {kind}: use `async def`, without `yield`")

@@ -53,7 +53,7 @@ _READS: Final = {
     "grpc.health.v1.Health": "Check List Watch",
     "grpc.reflection.v1.ServerReflection": "ServerReflectionInfo",
     "grpc.reflection.v1alpha.ServerReflection": "ServerReflectionInfo",
-    "tercetpb.Machines": "List OpenSession Events Inspect TableKeys",
+    "tercetpb.Machines": "List OpenSession Events Inspect TableKeys Attempts",
     "tercetpb.Traffic": "Top",
     "tercetpb.ClusterHealth": "Reports Incarnation",
 }

@@ -38,6 +38,7 @@ from .key_waiters import KeyWaiters
 from .kv import KvService
 from .leader_forwarding import LeaderCalls
 from .lease import LeaseService
+from .machine_attempts import AttemptService
 from .machine_events import MachineEventService
 from .machine_export import MachineExportService
 from .machine_inspect import MachineInspectService
@@ -178,6 +179,7 @@ class Services:
         self.rollout = self._machines.rollout
         machine_names = [definition.name for definition in config.machines]
         self._machine_events = MachineEventService(world.clock, replica, machine_names)
+        self._attempts = AttemptService(world.clock, replica)
         self._table_keys = TableKeyService(world, replica)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, self.quota, on_defragment)
@@ -212,6 +214,7 @@ class Services:
             self._machines,
             self._machine_events,
             self._table_keys,
+            self._attempts,
             MachineInspectService(),
             MachineExportService(replica),
             AuthService(

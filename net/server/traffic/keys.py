@@ -39,6 +39,7 @@ _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
     "/v3electionpb.Election/Observe": (1,),
     "/v3electionpb.Election/Proclaim": (1, 1),
     "/v3electionpb.Election/Resign": (1, 1),
+    _MACHINES + "Attempts": (1,),
     _MACHINES + "Call": (1,),
     _CALL_MANY: (1,),  # in its first group
     _MACHINES + "Events": (1,),

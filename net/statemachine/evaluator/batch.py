@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Container, Sequence
 
 import msgspec
 
@@ -55,6 +55,7 @@ class Batch(msgspec.Struct):
     requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
     activations: Sequence[Definition]  # the classes to make active
     key_cutoff: float  # idempotency keys up to this value of ``Time.elapsed`` have expired
+    lost_workers: Collection[int] = ()  # the workers of job tables whose leases have ended
     started: int = 0  # how many of the requests the evaluation has reached
     size: int = 0  # bytes of writes and results so far
     is_closed: bool = False  # the entry takes no further call

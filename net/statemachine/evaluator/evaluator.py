@@ -1,4 +1,4 @@
-"""Order the work of one log entry: expiry, activations, timers and rewrites, and then requests."""
+"""Order the work of one log entry: expiry, activations, timers and rewrites, requests, and then jobs."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from ..transaction import Outcome
 from .batch import Batch, Progress
 from .call_runner import CallRunner
 from .entry import EntryBuilder
+from .job_runner import JobRunner
 from .rewrite_runner import RewriteRunner
 from .timer_runner import TimerRunner
 
@@ -76,13 +77,14 @@ class Evaluator:
                 self._start_serving(definition)
 
         # The schedule of the background work. Times are values of ``Time.elapsed``.
-        #: When the next timer or batch of a rewrite is due; None: there is none.
+        #: When the next timer, job or batch of a rewrite is due; None: there is none.
         self.next_due: float | None = _IMMEDIATELY if self._served else None
         self._next_key_expiry = _IMMEDIATELY  # when to look for expired idempotency keys
 
         self._guard = guard
         self._timers = TimerRunner(self._entry, guard, clock)
         self._rewrites = RewriteRunner(self._entry, guard, clock)
+        self._jobs = JobRunner(self._entry, self._served)
         self._calls = CallRunner(self._entry, guard, self._served, clock)
 
     @property
@@ -120,6 +122,7 @@ class Evaluator:
         self._guard.start_job(batch.log)
         self._entry.time = batch.time
         now = batch.time.elapsed
+        is_database_full = batch.free_bytes <= 0
         if self._sessions is None:
             # Reading all sessions is too slow for ``__init__``, which runs on the event loop.
             self._sessions = Sessions(self._rows)
@@ -146,7 +149,11 @@ class Evaluator:
             if batch.is_closed:
                 break
         batch.evidence = self._guard.end_job()
-        if is_work_due or self._entry.has_changed_timers:
+        jobs_due = self._jobs.next_due
+        # An operation may have begun to move or delete the rows. The next evaluator dispatches in any case.
+        if not self.lifecycle.has_changed_schemas:
+            yield from self._jobs.dispatch(batch, is_full=is_database_full)
+        if is_work_due or self._entry.has_changed_timers or self._jobs.next_due != jobs_due:
             self._update_next_due()
 
     def _run_timers_and_rewrites(self, batch: Batch) -> UserCodeJob:
@@ -157,8 +164,10 @@ class Evaluator:
             yield from self._rewrites.continue_rewrite(batch, definition, self._rewriters[machine])
 
     def _update_next_due(self) -> None:
-        """Set ``next_due`` to the earliest time when a timer or a background conversion can run."""
+        """Set ``next_due`` to the earliest time when a timer, a job or a background conversion can run."""
         due_times = []
+        if self._jobs.next_due < inf:
+            due_times.append(self._jobs.next_due)
         for name in self._served:
             timer_due = self._timers.next_due(name)
             rewrite_due = self._rewriters[name].next_due()

@@ -28,6 +28,8 @@ PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 
 #: The operations that no workload can use, by class or by full name, with the reason.
 EXEMPT = {
+    "Attempt": "No workload has a job table yet.",
+    "Client.work": "No workload has a job table yet.",
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",

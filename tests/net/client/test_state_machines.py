@@ -100,6 +100,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
         ("OpenSession", machines_pb2.CallRequest(machine="counter", method="ad")),
         ("Events", machines_pb2.EventsRequest(machine="count")),
         ("Subscription", machines_pb2.SubscriptionRequest(machine="count", name="a", action="REMOVE")),
+        ("Attempts", machines_pb2.AttemptsRequest(machine="count", field="a")),
         ("TableKeys", machines_pb2.TableKeysRequest(machine="count", field="a")),
         ("CallMany", unknown_method),
         ("ChangeTimers", machines_pb2.ChangeTimersRequest(machine="counter", names=["a"])),

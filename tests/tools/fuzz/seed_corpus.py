@@ -230,6 +230,9 @@ _GENERATORS: Final[Mapping[str, _Generator]] = {
     "/tercetpb.Machines/Events": lambda target, rng: machines_pb2.EventsRequest(
         machine=_machine_call(target, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
+    "/tercetpb.Machines/Attempts": lambda target, rng: machines_pb2.AttemptsRequest(
+        machine=_machine_call(target, rng).machine, field="items", worker=1, tokens=[rng.randrange(3)]
+    ),
     "/tercetpb.Machines/TableKeys": lambda target, rng: machines_pb2.TableKeysRequest(
         machine=_machine_call(target, rng).machine,
         field="items",

@@ -27,10 +27,10 @@ _COUNTERS: Final = {
 }
 
 
-def _is_bug(error: BaseException) -> bool:
+def is_bug(error: BaseException) -> bool:
     """Return whether a task's exception fails a simulated test. Others are usually caused by its faults."""
     if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_bug, error.exceptions))
+        return any(map(is_bug, error.exceptions))
     is_built_in = type(error).__module__ == "builtins" and not isinstance(error, OSError)
     return is_built_in or isinstance(error, AssertionError | StateMachineError)
 
@@ -133,7 +133,7 @@ class Runner:
     def _report_exception(self, key: object, error: BaseException) -> None:
         if self.limiter.try_admit("error", "a task has failed", {"key": key, "error": type(error)}):
             LOGGER.get().error("%s has failed", self.describe(key), exc_info=error)
-        if _is_bug(error):
+        if is_bug(error):
             self._world.report_bug(self.describe(key), error)
 
     def _log_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:

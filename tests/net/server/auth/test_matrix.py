@@ -127,6 +127,7 @@ _MACHINES = {
         "Subscription",
         "Inspect",
         "TableKeys",
+        "Attempts",
         "ResetTime",
         "Export",
         "Manage",

@@ -1,0 +1,86 @@
+"""The ``Attempts`` RPC: long-poll for the attempts of one worker of a job table.
+
+The worker sends the tokens that it knows, so a member keeps no state for it between requests.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from tercet.core.auth.authorize import check_call
+from tercet.core.auth.values import READ
+from tercet.core.machine import Machine
+from tercet.core.mvcc.incremental import Steps
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.replica.replica import Replica
+from tercet.net.statemachine.jobs.rows import WorkerRow
+from tercet.net.statemachine.jobs.stored import stored_job_tables
+from tercet.net.statemachine.layout import TIME
+from tercet.net.world import Clock
+
+from .caller import Caller, Reply
+from .declare import Access, unary
+from .machine_events import WAIT_MS_MAX
+
+
+class AttemptService:
+    """``tercetpb.Machines/Attempts`` of one member."""
+
+    PENDING_WORK = ("_waiting",)
+
+    def __init__(self, clock: Clock, replica: Replica) -> None:
+        self._clock = clock
+        self._replica = replica
+        #: Each waiting request, with the row that its worker had when the wait began.
+        self._waiting: dict[trio.Event, tuple[rpc.AttemptsRequest, WorkerRow | None]] = {}
+        self._time_rows: object = None  # as of the last ``_wake_changed``
+        replica.on_applied.append(self._wake_changed)
+        replica.on_installed.append(lambda _: self._wake_changed())
+
+    @unary("/tercetpb.Machines/Attempts", access=Access.USER, may_block=True)
+    async def attempts(self, request: rpc.AttemptsRequest, caller: Caller) -> Reply:
+        """Respond with the tokens of a worker, when they differ from its own or when the wait ends."""
+        await caller.read_index()
+        method = f"{request.field}.fetch"
+        await caller.require(partial(check_call, machine=request.machine, method=method, kind=READ))
+        current = _attempts_of(request, self._replica.machine)
+        if current.has_worker and current.tokens == request.tokens and current.cancelled == request.cancelled:
+            changed = trio.Event()
+            self._waiting[changed] = (request, self._worker_row(request))
+            try:
+                with self._clock.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
+                    await changed.wait()
+            finally:
+                del self._waiting[changed]
+        return await caller.read(partial(_read, request))
+
+    def _wake_changed(self) -> None:
+        if not self._waiting:
+            return
+        time_rows = self._replica.machine.custom.groups.get(TIME)
+        if time_rows is self._time_rows:  # every entry of a state machine writes the time
+            return
+        self._time_rows = time_rows
+        for changed, (request, row) in self._waiting.items():
+            if self._worker_row(request) != row:
+                changed.set()
+
+    def _worker_row(self, request: rpc.AttemptsRequest) -> WorkerRow | None:
+        table = stored_job_tables(self._replica.machine.custom.groups, request.machine).get(request.field)
+        return None if table is None else table.workers.get(request.worker)
+
+
+def _attempts_of(request: rpc.AttemptsRequest, machine: Machine) -> rpc.AttemptsResponse:
+    table = stored_job_tables(machine.custom.groups, request.machine).get(request.field)
+    if table is None or request.worker not in table.workers:
+        return rpc.AttemptsResponse()
+    tokens = [token for _, token in table.attempts.keys(prefix=(request.worker,))]
+    cancelled = table.workers[request.worker].cancelled
+    return rpc.AttemptsResponse(has_worker=True, tokens=tokens, cancelled=cancelled)
+
+
+def _read(request: rpc.AttemptsRequest, machine: Machine) -> Steps[Reply]:
+    yield from ()  # the slots bound the response, so one step suffices
+    return Reply(machine.revision, [_attempts_of(request, machine).SerializeToString()])

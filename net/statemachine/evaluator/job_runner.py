@@ -1,0 +1,87 @@
+"""Dispatch each job table at the end of an entry that has changed it, and when one of its jobs is due.
+
+The assignments are in the same entry as the commands that have added jobs or freed slots, so they need no
+further commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from math import inf
+from typing import Final
+
+from ..call_log import UserCodeJob
+from ..definition import Definition
+from ..jobs.rows import part_name
+from ..jobs.table import scheduler_of
+from ..schema import last_version
+from ..transaction import Outcome, Scope, Transaction
+from .batch import Batch
+from .entry import EntryBuilder
+
+#: A dispatch that has failed is retried after this many seconds.
+_RETRY_SECONDS: Final = 1.0
+#: Only a write to one of these parts can let a job start.
+_WATCHED_PARTS: Final = ("workers", "ready", "scheduled", "offers")
+
+
+class _Dispatch(Transaction):
+    """A call of ``Scheduler.dispatch``."""
+
+    field: str = ""
+    lost_workers: Collection[int] = ()
+    is_full: bool = False
+    seconds_to_next: float = inf  # the result
+
+    @property
+    def name(self) -> str:
+        return f"{self.scope.definition.name}.{self.field}"
+
+    def unawaited_source(self) -> str:
+        return f"the assignment of the jobs of {self.name}"
+
+    def execute(self) -> Outcome:
+        definition = self.scope.definition
+        version = definition.schema.version
+        fetch = definition.job_tables[self.field]["fetch"]
+        converted_at = last_version(definition.conversions_of.get(fetch.name, ()))
+        machine = self._new_instance()
+        self.seconds_to_next = scheduler_of(getattr(machine, self.field)).dispatch(
+            self.lost_workers, lambda worker: worker.can_read(version, converted_at), is_full=self.is_full
+        )
+        return self.build_outcome(b"", vars(machine))
+
+
+class JobRunner:
+    """Dispatches the job tables of the ``served`` state machines. Times are values of ``Time.elapsed``."""
+
+    def __init__(self, entry: EntryBuilder, served: Mapping[str, Definition]) -> None:
+        self._entry = entry
+        self._served = served
+        self._due_times: dict[tuple[str, str], float] = {}  # by state machine and field; missing: due now
+        #: When the next dispatch is due; infinity: only after a change.
+        self.next_due = inf
+
+    def dispatch(self, batch: Batch, *, is_full: bool) -> UserCodeJob:
+        """Add the assignments to the entry, even if it is closed or the database ``is_full``."""
+        entry = self._entry
+        now = entry.time.elapsed
+        if batch.activations:  # other workers may be able to read the values now
+            self._due_times.clear()
+        for machine, definition in self._served.items():
+            for field in definition.job_tables:
+                is_due = self._due_times.get((machine, field), now) <= now
+                if not (is_due or batch.lost_workers or self._has_changed(definition, field)):
+                    continue
+                # The scheduler bounds its own writes. With the limit of a call, it could fail forever.
+                scope = Scope(definition, entry.rows, entry.time)
+                call = _Dispatch(scope, field=field, lost_workers=batch.lost_workers, is_full=is_full)
+                outcome = yield call
+                failure = entry.add_call(batch, call, outcome, freed_bytes=inf)
+                seconds = call.seconds_to_next if failure is None else _RETRY_SECONDS
+                self._due_times[machine, field] = now + seconds
+        self.next_due = min(self._due_times.values(), default=inf)
+
+    def _has_changed(self, definition: Definition, field: str) -> bool:
+        groups = (definition.tables[part_name(field, part)].group for part in _WATCHED_PARTS)
+        return any(map(self._entry.rows.has_written, groups))

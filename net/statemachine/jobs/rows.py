@@ -1,0 +1,226 @@
+"""The stored form of a job table ``F``: ordinary tables with the names ``F:PART``.
+
+| Part          | Key                                     | Value                                     |
+|---------------|-----------------------------------------|-------------------------------------------|
+| `values`      | the job's key                           | the user's value                          |
+| `jobs`        | the job's key                           | ``JobRow``                                |
+| `scheduled`   | needs space, due time, number           | the job's key                             |
+| `ready`       | label, group, is retry, -priority, page | the key of each job, by its number        |
+| `ready_since` | a whole second                          | how many of the ready jobs date from it   |
+| `offers`      | ``Offer``                               | the job's key                             |
+| `attempts`    | worker, token                           | the job's key and its group               |
+| `failed`      | the job's key                           | None                                      |
+| `workers`     | the ID of its lease                     | ``WorkerRow``                             |
+| `groups`      | its name                                | ``GroupRow``                              |
+| `header`      | 0                                       | ``Header``                                |
+
+Conversions, exports and backups therefore need no special case. No decision reads ``values``, so a value that
+cannot be converted affects only its job. Jobs with consecutive numbers share a *page* of ``ready``, so a
+backlog costs little more than two rows for each job.
+
+All times are on the *table's clock*, which is ``Time.elapsed - Header.clock_offset``. An import thus shifts
+all of them by changing one row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+
+import msgspec
+
+from ..layout import Time
+from ..table import Table
+
+K = TypeVar("K")
+JobState: TypeAlias = Literal["scheduled", "ready", "running", "failed"]
+#: The label, whether it is a retry, the negated priority, and the number.
+Offer: TypeAlias = tuple[str, bool, int, int]
+PageKey: TypeAlias = tuple[str, str, bool, int, int]
+
+_JOBS_PER_PAGE: Final = 16
+
+
+class AttemptId(NamedTuple):
+    """Identifies an attempt within its state machine."""
+
+    field: str
+    worker: int
+    token: int
+
+
+class JobRow(msgspec.Struct, array_like=True, gc=False):
+    """All that is stored about a job, except for its value."""
+
+    number: int  # in the order of arrival
+    priority: int
+    group: str  # "": none
+    label: str  # "": any worker may run it
+    state: JobState = "ready"
+    since: float = 0.0  # when it entered the state; if it is scheduled, when it is due
+    attempts: int = 0  # including a running one
+    attempt: tuple[int, int] | None = None  # the worker and the token, while it is running
+    node: str = ""  # of the last failed attempt
+    error: str = ""
+    needs_space: bool = False  # its last attempt has failed because the database was full
+
+    @property
+    def page_key(self) -> PageKey:
+        """Its key in ``ready``."""
+        return self.label, self.group, self.attempts > 0, -self.priority, self.number // _JOBS_PER_PAGE
+
+    @property
+    def schedule_key(self) -> tuple[bool, float, int]:
+        """Its key in ``scheduled``."""
+        return self.needs_space, self.since, self.number
+
+
+class WorkerRow(msgspec.Struct, array_like=True):
+    """A worker. The row changes whenever one of its attempts starts, ends or is cancelled."""
+
+    node: str
+    slots: int  # 0: it takes no further job
+    labels: list[str]  # including ""
+    version: int = 0  # of its class
+    converted_at: int = 0  # the last version in which its class converts the values
+    busy: int = 0  # its attempts, including the cancelled ones
+    cancelled: list[int] = []  # the tokens of those
+    last_token: int = 0
+    avoided_until: float = 0.0  # retries prefer other workers until then
+    has_left: bool = False  # it has reported every attempt that it has started
+
+    def can_read(self, version: int, converted_at: int) -> bool:
+        """Return whether no conversion lies between its class and the active one; see ``versions``."""
+        return max(converted_at, self.converted_at) <= min(version, self.version)
+
+
+class GroupRow(msgspec.Struct, array_like=True):
+    """A group that has jobs, attempts or a limit of its own."""
+
+    limit: int | None = None  # None: that of the options
+    busy: int = 0  # its attempts, including the cancelled ones
+    scheduled_retries: int = 0
+    jobs_by_label: dict[str, int] = {}  # in any state
+    offers: list[Offer] = []
+
+
+class Header(msgspec.Struct, array_like=True):
+    """The counters and the clock of a job table."""
+
+    last_number: int = 0
+    last_token: int = 0
+    clock_offset: float = 0.0  # in seconds
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """The result of ``JobTable.status``. A query may return it.
+
+    Attributes:
+        state: "scheduled" during a delay or before a retry, "ready" while it waits for a slot or for its
+            group, "running", or "failed".
+        attempts: The number of attempts so far, including a running one.
+        node: The node of the running attempt, or else of the last failed one; "" if there is none.
+        error: The first 300 characters of the last error; "" if there is none.
+        since: When the job entered this state, in Unix seconds. For a scheduled job, when it is due.
+        priority: As passed to ``JobTable.add``.
+        group: As passed to ``JobTable.add``.
+        label: As passed to ``JobTable.add``.
+
+    Example::
+
+        class Shop(tercet.StateMachine):
+            parcels: tercet.JobTable[int, str]
+
+        shop = Shop()
+        shop.parcels.add(7, "tea", delay=60)
+        assert shop.parcels.status(7).state == "scheduled"
+    """
+
+    state: JobState
+    attempts: int
+    node: str
+    error: str
+    since: float
+    priority: int
+    group: str
+    label: str
+
+
+def part_types(key: Any, value: Any) -> dict[str, tuple[Any, Any]]:
+    """Return the types of the key and the value of each part of a ``JobTable[key, value]``."""
+    return {
+        "values": (key, value),
+        "jobs": (key, JobRow),
+        "scheduled": (tuple[bool, float, int], key),
+        "ready": (PageKey, dict[int, key]),
+        "ready_since": (int, int),
+        "offers": (Offer, key),
+        "attempts": (tuple[int, int], tuple[key, str]),
+        "failed": (key, type(None)),
+        "workers": (int, WorkerRow),
+        "groups": (str, GroupRow),
+        "header": (int, Header),
+    }
+
+
+PARTS: Final = tuple(part_types(Any, Any))
+
+
+def part_name(field: str, part: str) -> str:
+    """Return the name of the table that stores a part of a job table. No field of a user has a colon."""
+    return f"{field}:{part}"
+
+
+class JobRows(Generic[K]):
+    """The parts of one job table. ``open_part`` opens each on its first use."""
+
+    values: Table[K, Any]
+    jobs: Table[K, JobRow]
+    scheduled: Table[tuple[bool, float, int], K]
+    ready: Table[PageKey, dict[int, K]]
+    ready_since: Table[int, int]
+    offers: Table[Offer, K]
+    attempts: Table[tuple[int, int], tuple[K, str]]
+    failed: Table[K, None]
+    workers: Table[int, WorkerRow]
+    groups: Table[str, GroupRow]
+    header: Table[int, Header]
+
+    def __init__(self, open_part: Callable[[str], Table[Any, Any]]) -> None:
+        self._open_part = open_part
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, part: str) -> Table[Any, Any]:
+            if part not in PARTS:
+                raise AttributeError(part)
+            table = self._open_part(part)
+            setattr(self, part, table)
+            return table
+
+    @property
+    def clock_offset(self) -> float:
+        """The seconds by which ``Time.elapsed`` is ahead of the table's clock."""
+        return self.header[0].clock_offset if self.header else 0.0
+
+    def is_running(self, worker: int, token: int) -> bool:
+        """Return whether an attempt has neither ended nor been cancelled."""
+        row = self.workers.get(worker)
+        return row is not None and (worker, token) in self.attempts and token not in row.cancelled
+
+    def status(self, key: K, time: Time) -> JobStatus:
+        """Describe a job. Raises ``KeyError`` if there is none."""
+        job = self.jobs[key]
+        node = job.node if job.attempt is None else self.workers[job.attempt[0]].node
+        since = job.since + self.clock_offset - time.shift
+        return JobStatus(job.state, job.attempts, node, job.error, since, job.priority, job.group, job.label)
+
+    def counts(self) -> dict[str, int]:
+        """Return the number of jobs in each state. This reads every worker, but no job."""
+        scheduled = len(self.scheduled)
+        running = sum(worker.busy - len(worker.cancelled) for worker in self.workers.values())
+        failed = len(self.failed)
+        ready = len(self.jobs) - scheduled - running - failed
+        return {"scheduled": scheduled, "ready": ready, "running": running, "failed": failed}

@@ -1,0 +1,151 @@
+"""Read the job tables in a member's rows without their classes, and check imported ones."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import islice
+from math import isfinite
+from typing import Any, Final
+
+import msgspec
+
+from tercet.core.group import Group
+
+from ..layout import SCHEMAS, Rows, stored_time
+from ..schema import Schema, last_version
+from ..table import ItemCodec
+from ..table_keys import decode_key, key_type_of
+from .rows import GroupRow, Header, JobRow, JobRows, JobState, WorkerRow, part_name, part_types
+
+_NO_ROWS: Final = Group()
+_PART_OF_GROUP: Final = re.compile(r"\.[^:]+:(\w+)(?:~\d+)?")
+#: ``unserved_labels`` looks at this many different labels.
+_SCANNED_LABELS_MAX: Final = 256
+_ROW_DECODERS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
+    "jobs": msgspec.msgpack.Decoder(JobRow),
+    "workers": msgspec.msgpack.Decoder(WorkerRow),
+    "groups": msgspec.msgpack.Decoder(GroupRow),
+    "header": msgspec.msgpack.Decoder(Header),
+}
+
+
+class _Layout:
+    """What the active schema tells about one job table. Raises ``LookupError`` if it lacks a part."""
+
+    def __init__(self, machine: str, schema: Schema, field: str) -> None:
+        self.version = schema.version
+        self.converted_at = last_version(schema.conversions_of.get(f"{field}.fetch", ()))
+        key_type = key_type_of(schema.fields[part_name(field, "jobs")].parts["key"])
+        self.codecs = {}
+        for part, (key, value) in part_types(key_type, Any).items():
+            name = part_name(field, part)
+            self.codecs[part] = ItemCodec(key, value, name, group=f"{machine}.{schema.stored[name].row}")
+
+
+@lru_cache(256)
+def _layouts(machine: str, schema_row: bytes) -> dict[str, _Layout]:
+    schema = msgspec.msgpack.decode(schema_row, type=Schema)
+    layouts = {}
+    for name in schema.fields:
+        field, _, part = name.partition(":")
+        if part == "jobs":
+            try:
+                layouts[field] = _Layout(machine, schema, field)
+            except (LookupError, TypeError, ValueError, SyntaxError, StopIteration):
+                continue  # an imported schema may contain anything, and no class can serve this one
+    return layouts
+
+
+def stored_job_tables(groups: Rows, machine: str) -> dict[str, StoredJobs]:
+    """Return the job tables of a state machine by field; none if it is not active."""
+    schema_row = groups.get(SCHEMAS, _NO_ROWS).get(machine.encode())
+    if schema_row is None:
+        return {}
+    return {field: StoredJobs(groups, layout) for field, layout in _layouts(machine, schema_row).items()}
+
+
+class StoredJobs(JobRows[Any]):
+    """A job table for reading, until ``groups`` changes. The cost of no method depends on the backlog.
+
+    Keys are plain data. Do not read ``values``, which may need the conversions of the class. If an import has
+    stored rows that contradict each other, a method may raise ``KeyError`` or ``TypeError``.
+    """
+
+    def __init__(self, groups: Rows, layout: _Layout) -> None:
+        codecs = layout.codecs
+        super().__init__(lambda part: codecs[part].open(groups.get(codecs[part].group, _NO_ROWS), owner=None))
+        self._groups = groups
+        self._layout = layout
+
+    def keys_in(self, state: JobState) -> Iterator[Any]:
+        """Yield the keys of the jobs in a state, in the order of its index."""
+        if state == "scheduled":
+            yield from self.scheduled.values()
+        elif state == "ready":
+            for page in self.ready.values():
+                yield from (page[number] for number in sorted(page))
+        elif state == "running":
+            for worker_id in self.workers:
+                yield from self._running_keys(worker_id)
+        else:
+            yield from self.failed
+
+    def _running_keys(self, worker_id: int) -> Iterator[Any]:
+        cancelled = set(self.workers[worker_id].cancelled)
+        for (_, token), (key, _) in self.attempts.items(prefix=(worker_id,)):
+            if token not in cancelled:
+                yield key
+
+    def oldest_ready_since(self) -> float | None:
+        """Return the Unix time, to a second, since which a job has been ready; None if none is."""
+        return self._unix_time(next(iter(self.ready_since), None))
+
+    def oldest_running_since(self) -> float | None:
+        """Return the Unix time at which the oldest running job was assigned; None if none is running."""
+        oldest_keys = [key for worker_id in self.workers for key in islice(self._running_keys(worker_id), 1)]
+        return self._unix_time(min((self.jobs[key].since for key in oldest_keys), default=None))
+
+    def _unix_time(self, time: float | None) -> float | None:
+        return None if time is None else time + self.clock_offset - stored_time(self._groups).shift
+
+    def unserved_labels(self) -> list[str]:
+        """Return the labels of ready jobs that no worker takes. "" stands for the jobs without a label."""
+        layout = self._layout
+        served = set()
+        for worker in self.workers.values():
+            if worker.slots and worker.can_read(layout.version, layout.converted_at):
+                served.update(worker.labels)
+        labels: list[str] = []
+        page_key = next(iter(self.ready), None)
+        while page_key is not None and len(labels) < _SCANNED_LABELS_MAX:
+            label = page_key[0]
+            labels.append(label)
+            page_key = next(iter(self.ready.keys(start=(label + "\0",))), None)
+        return [label for label in labels if label not in served]
+
+
+def imported_table_row(group: str, key: bytes, value: bytes, shift_difference: float) -> bytes:
+    """Return the value to store for an imported row of any table. Only a job table's header changes.
+
+    Args:
+        group: Its name without the state machine, such as ".parcels:header".
+        shift_difference: The seconds to add to all times of a job table, as for a timer.
+
+    Raises:
+        msgspec.MsgspecError, ValueError: The row belongs to a job table, and is malformed.
+    """
+    match = _PART_OF_GROUP.fullmatch(group)
+    part = match[1] if match else ""
+    if part == "attempts":
+        msgspec.convert(decode_key(key), tuple[int, int])
+    if part not in _ROW_DECODERS:
+        return value
+    row = _ROW_DECODERS[part].decode(value)
+    if part != "header":
+        return value
+    row.clock_offset += shift_difference
+    if not isfinite(row.clock_offset):
+        raise ValueError("its time is not finite")
+    return msgspec.msgpack.encode(row)

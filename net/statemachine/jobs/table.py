@@ -1,0 +1,282 @@
+"""``tercet.JobTable``: validates the arguments of user code, and passes them to the ``scheduler``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, NamedTuple, TypeVar
+
+from tercet.core.errors import Rejected
+
+from ..declare import standalone_of, transaction_of
+from ..layout import Write
+from .options import (
+    INTEGER_MAX,
+    JobOptions,
+    check_integer,
+    check_labels,
+    check_name,
+    check_seconds,
+    storable_error,
+)
+from .rows import AttemptId, JobRows, JobStatus, WorkerRow, part_name
+from .scheduler import Ending, Scheduler
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+#: The ID of the only worker in a unit test. No lease has it.
+_TEST_WORKER: Final = 0
+
+
+@dataclass(frozen=True, slots=True)
+class JobTableField:
+    """A ``JobTable`` that was accessed through its class, as in ``db.work(Shop.parcels, task)``."""
+
+    machine: type[Any]
+    name: str
+
+
+class JobField:
+    """The descriptor of a ``JobTable``. Each of its parts is an ordinary ``Field`` of the same class."""
+
+    def __init__(self, name: str, options: JobOptions) -> None:
+        self.name = name
+        self.options = options
+
+    def __get__(self, machine: Any, owner: type) -> Any:
+        if machine is None:
+            return JobTableField(owner, self.name)
+        return JobTable(machine, self)
+
+    def __set__(self, machine: Any, value: object) -> None:
+        raise TypeError(f"{self.name} is a JobTable, which cannot be assigned: use add and del")
+
+
+class _FailureTimers(NamedTuple):
+    """Calls ``on_failure`` through ordinary timers, so that a bug in it cannot stop a dispatch."""
+
+    machine: Any
+    field: JobField
+
+    def set(self, number: int, key: object) -> None:
+        command = self.field.options.on_failure
+        if command:
+            self.machine.set_timer(self._timer_name(number), 0, getattr(self.machine, command), key)
+
+    def cancel(self, number: int) -> None:
+        self.machine.cancel_timer(self._timer_name(number))
+
+    def _timer_name(self, number: int) -> str:
+        # The stored name of a table stays the same when its field or its state machine is renamed.
+        tables = transaction_of(self.machine).scope.definition.tables
+        stored_name = tables[part_name(self.field.name, "failed")].group.partition(".")[2]
+        return f"{stored_name}/{number}"
+
+
+class JobTable(Mapping[K, V]):
+    """A job queue in a state machine: a mapping from the key of each unfinished job to its value.
+
+    A command adds jobs, and the leader assigns them to the workers of ``Client.work``: by priority, and then
+    by arrival, each to the least busy worker. Keys have the types and the order of those of a ``Table``.
+    Values reach the workers as JSON, like the result of a query. ``job_options`` configures the retries.
+
+    ``del table[key]`` deletes a job in any state, and cancels its task. The key can be used again at once.
+
+    A command may change a value in place, or assign ``table[key]`` if the job exists. While the job is
+    running, that fails with ``Rejected`` unless the command was called with the attempt's ``held``.
+    Otherwise the task would finish a job whose value it has not seen.
+
+    Example::
+
+        class Shop(tercet.StateMachine):
+            parcels: tercet.JobTable[int, str]
+
+            @tercet.command
+            def order(self, number: int, item: str, is_express: bool) -> None:
+                self.parcels.add(number, item, priority=is_express)
+
+        shop = Shop()
+        shop.order(1, "tea", False)
+        shop.order(2, "milk", True)
+        assert shop.parcels.start_attempt() == 2
+        shop.parcels.finish_attempt(2)
+        assert dict(shop.parcels) == {1: "tea"}
+    """
+
+    def __init__(self, machine: Any, field: JobField) -> None:
+        self._machine = machine
+        self._field = field
+        self._rows: JobRows[K] = JobRows(lambda part: getattr(machine, part_name(field.name, part)))
+
+    def __getitem__(self, key: K) -> V:
+        value: V = self._rows.values[key]
+        return value
+
+    def __setitem__(self, key: K, value: V) -> None:
+        if key not in self:
+            raise KeyError(f"{self._field.name} has no job {key!r}: create one with add(key, value)")
+        self._rows.values[key] = value
+
+    def __delitem__(self, key: K) -> None:
+        scheduler_of(self).delete(key)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._rows.jobs
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._rows.jobs)
+
+    def __len__(self) -> int:
+        return len(self._rows.jobs)
+
+    def __repr__(self) -> str:
+        return f"<JobTable {self._field.name}: {self.counts()}>"
+
+    def add(
+        self, key: K, value: V, *, priority: int = 0, delay: float = 0, group: str = "", label: str = ""
+    ) -> None:
+        """Add a job.
+
+        Args:
+            priority: Jobs with a higher one start first. A signed integer of 64 bits.
+            delay: The seconds until it becomes ready. A negative delay counts as zero.
+            group: A name of at most 80 bytes, such as that of a customer; see ``set_group_limit``. "": none.
+            label: Only a worker with this label, of at most 80 bytes, runs the job. "": any worker. The jobs
+                of one group can have 32 different labels.
+
+        Raises:
+            Rejected: A job with this key exists, in any state. That would end a timer, so the command of a
+                periodic timer should first test for the key.
+            TypeError, ValueError: An argument is invalid. No error changes the table.
+        """
+        check_integer("priority", priority, -INTEGER_MAX)
+        check_seconds("delay", delay, lowest=-inf)
+        check_name("group", group)
+        check_name("label", label)
+        scheduler_of(self).add(key, value, int(priority), delay, group, label)
+
+    def discard(self, key: K) -> None:
+        """Delete a job if it exists, as ``del`` does."""
+        if key in self:
+            del self[key]
+
+    def fail(self, key: K, error: str) -> None:
+        """Mark a job as failed without further attempts, and cancel its task.
+
+        This has no effect on a job that has failed. Raises ``KeyError`` if there is none.
+        """
+        scheduler_of(self).fail(key, storable_error(error))
+
+    def retry(self, key: K) -> None:
+        """Make a job ready now, with a new series of attempts and its original position in the order.
+
+        Raises ``KeyError`` if there is none, and ``Rejected`` if it is running.
+        """
+        scheduler_of(self).retry(key)
+
+    def set_group_limit(self, group: str, limit: int | None) -> None:
+        """Set how many jobs of a group may run at a time. This cancels no task.
+
+        With a limit of 1, the ready jobs run in order whatever their labels, and all wait for one that is
+        being retried. With a higher limit, a job that waits for its retry delays no other.
+
+        Args:
+            limit: 0 pauses the group, including its retries. None restores ``group_limit``.
+        """
+        check_name("group", group)
+        if not group:
+            raise ValueError('the group "" stands for the jobs without a group, which have no limit')
+        if limit is not None:
+            check_integer("limit", limit, 0)
+            limit = int(limit)
+        scheduler_of(self).set_group_limit(group, limit)
+
+    def status(self, key: K) -> JobStatus:
+        """Return the state of a job. Raises ``KeyError`` if there is none."""
+        return self._rows.status(key, transaction_of(self._machine).scope.time)
+
+    def counts(self) -> dict[str, int]:
+        """Return the number of jobs that are "scheduled", "ready", "running" and "failed"."""
+        return self._rows.counts()
+
+    def failed(self) -> Iterator[K]:
+        """Iterate over the keys of the failed jobs in order. The loop may retry or delete them."""
+        return iter(self._rows.failed)
+
+    def start_attempt(self, *, labels: Collection[str] = ()) -> K | None:
+        """In a unit test, start the job that a free worker with ``labels`` would get, and return its key.
+
+        Return None if no job can start. ``StateMachine.advance_time`` ends delays and backoffs.
+        """
+        standalone_of(self._machine)  # raises inside a command or a query
+        check_labels(labels)
+        scheduler = scheduler_of(self)
+        scheduler.join(_TEST_WORKER, WorkerRow("test", INTEGER_MAX, ["", *labels]))
+        return next(scheduler.assign(dict(self._rows.workers)), None)
+
+    def finish_attempt(self, key: K) -> None:
+        """In a unit test, end an attempt as if its task had returned. ``KeyError``: the key has none."""
+        scheduler_of(self).end_attempt(_TEST_WORKER, self._test_token(key), Ending.FINISHED)
+
+    def fail_attempt(self, key: K, error: str) -> None:
+        """In a unit test, end an attempt as if its task had raised. ``KeyError``: the key has none."""
+        token = self._test_token(key)
+        scheduler_of(self).end_attempt(_TEST_WORKER, token, Ending.FAILED, storable_error(error))
+
+    @contextmanager
+    def holding(self, key: K) -> Iterator[None]:
+        """In a unit test, call the commands in a ``with`` block as if with the ``held`` of a job's attempt.
+
+        Raises ``KeyError`` unless the job is running.
+        """
+        standalone = standalone_of(self._machine)
+        attempt = self._rows.jobs[key].attempt
+        if attempt is None:
+            raise KeyError(f"the job {key!r} is not running: call start_attempt first")
+        outer_attempt = standalone.attempt
+        standalone.attempt = AttemptId(self._field.name, *attempt)
+        try:
+            yield
+        finally:
+            standalone.attempt = outer_attempt
+
+    def _test_token(self, key: K) -> int:
+        """Return the token of the oldest attempt with this key, which may be cancelled."""
+        standalone_of(self._machine)  # raises inside a command or a query
+        for (_, token), (attempted_key, _) in self._rows.attempts.items():
+            if attempted_key == key:
+                return token
+        raise KeyError(f"the job {key!r} has no attempt: call start_attempt first")
+
+
+def scheduler_of(table: JobTable[K, Any]) -> Scheduler[K]:
+    """Return a scheduler with the time and the ``held`` of the running call."""
+    call = transaction_of(table._machine)
+    timers = _FailureTimers(table._machine, table._field)
+    own_attempt = _own_attempt(call.attempt, table._field.name)
+    return Scheduler(table._rows, table._field.options, timers, call.scope.time.elapsed, own_attempt)
+
+
+def check_changed_values(table: JobTable[Any, Any], writes: Sequence[Write]) -> None:
+    """Raise ``Rejected`` if the ``writes`` of a command change the value of another attempt's job."""
+    call = transaction_of(table._machine)
+    field = table._field.name
+    values = call.scope.definition.tables[part_name(field, "values")]
+    stored_values = call.scope.rows[values.group]
+    for group, row_key, row in writes:
+        if group == values.group and row is not None and row_key in stored_values:
+            key = values.key.decode(row_key)
+            if table._rows.jobs[key].attempt not in (None, _own_attempt(call.attempt, field)):
+                raise Rejected(
+                    f"the job {key!r} of {field} is running, so only a command with its held may change its "
+                    "value: add another job, or delete this one and add it again"
+                )
+
+
+def _own_attempt(held: AttemptId | None, field: str) -> tuple[int, int] | None:
+    if held is None or held.field != field:
+        return None
+    return held.worker, held.token

@@ -1,0 +1,327 @@
+"""``db.work`` in simulated clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet import Attempt, Client, SimulatedWorld
+
+from tests.support.net.statemachine.jobs import Queue, wait_for_counts
+
+
+def run(scenario: Callable[[SimulatedWorld, Client], Awaitable[None]], members: int = 1) -> None:
+    async def main(world: SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await scenario(world, db)
+
+    SimulatedWorld(1, members=members, machines=[Queue]).run(main)
+
+
+async def sleep(seconds: float, starts: list[int], key: int, value: str, held: Attempt) -> None:
+    starts.append(key)
+    await trio.sleep(seconds)
+
+
+async def serve(seconds: float, starts: list[int]) -> None:
+    async with tercet.connect() as db, db.work(Queue.jobs, sleep, seconds, starts, slots=2):
+        await trio.sleep_forever()
+
+
+def test_slow_worker_keeps_its_running_jobs_and_no_others() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        slow: list[int] = []
+        fast: list[int] = []
+        await db.call(Queue.add, list(range(8)))
+        world.host("slow").start(serve, 3600, slow)
+        await wait_for_counts(db, running=2)
+        world.host("fast").start(serve, 0.1, fast)
+        await wait_for_counts(db, 1, jobs=2)
+        assert (sorted(slow), sorted(fast)) == ([0, 1], [2, 3, 4, 5, 6, 7])
+
+    run(scenario)
+
+
+def test_failing_job_is_retried_and_keeps_its_error() -> None:
+    attempts = []
+
+    async def task(key: int, value: str, held: Attempt) -> None:
+        attempts.append(held.attempt)
+        raise ConnectionError(value + "\udc80")
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        async with db.work(Queue.jobs, task, slots=1, labels=["gpu"], node="a"):
+            await db.call(Queue.add, [1], "down", label="gpu")
+            await wait_for_counts(db, failed=1)
+        status = await db.call(Queue.status, 1)
+        assert (attempts, status.node, status.error) == ([1, 2, 3], "a", "ConnectionError: down?")
+
+    run(scenario)
+
+
+def test_bug_in_a_task_fails_a_simulated_test() -> None:
+    async def task(key: int, value: str, held: Attempt) -> None:
+        raise RuntimeError("a bug")
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        async with db.work(Queue.jobs, task, slots=1):
+            await db.call(Queue.add, [1])
+            await trio.sleep(1)
+
+    with pytest.raises(RuntimeError, match="a bug") as raised:
+        run(scenario)
+    assert "raise ConnectionError" in str(raised.value.__notes__)
+
+
+@pytest.mark.parametrize(("slots", "group"), [(1, ""), (5, "g")])
+def test_cancelled_attempt_keeps_its_place_and_cannot_write(slots: int, group: str) -> None:
+    outcomes = []
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        with pytest.raises(TypeError, match="no keys"):
+            await db.put("key", "value", held=held)
+        with pytest.raises(TypeError, match="not of other"):
+            await db.call("other.touch", held=held)
+        await db.call(Queue.change, key, "started", held=held)
+        with trio.CancelScope(shield=True):
+            await trio.sleep(1)
+            try:
+                await db.call(Queue.finish, key, value, held=held)
+            except tercet.Conflict:
+                outcomes.append((value, held.lost))
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        async with db.work(Queue.jobs, task, db, slots=slots):
+            await db.call(Queue.add, [1], "old", group=group)
+            await trio.sleep(0.5)
+            await db.call(Queue.cancel, 1)
+            await db.call(Queue.add, [1], "new", group=group)
+            assert (await db.call(Queue.status, 1)).state == "ready"
+            await wait_for_counts(db, jobs=0)
+        assert outcomes == [("old", True)] and await db.call(Queue.read) == {1: "new"}
+
+    run(scenario)
+
+
+def test_grace_finishes_short_jobs_and_then_stops_threads() -> None:
+    def block(steps: int, held: Attempt) -> None:
+        for _ in range(steps):
+            if not held.lost:
+                time.sleep(0.5)
+
+    async def task(key: int, value: str, held: Attempt) -> None:
+        await trio.to_thread.run_sync(block, key, held)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [2, 100, 1])
+        async with db.work(Queue.jobs, task, slots=2, grace=1):
+            await trio.sleep(0.5)
+        await wait_for_counts(db, 0, jobs=2, workers=0)
+        assert [(await db.call(Queue.status, key)).attempts for key in (100, 1)] == [1, 0]
+        assert world.now < 10
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_exit", [False, True])
+def test_job_that_ends_its_block_uses_its_attempts(is_exit: bool) -> None:
+    async def task(started: trio.Event, key: int, value: str, held: Attempt) -> None:
+        if is_exit:
+            sys.exit(2)
+        started.set()
+        await trio.sleep_forever()
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1])
+        for _ in range(3):
+            started = trio.Event()
+            try:
+                async with db.work(Queue.jobs, task, started, slots=1):
+                    await started.wait()
+                    raise LookupError
+            except* (SystemExit, LookupError):
+                pass
+        await wait_for_counts(db, 0, failed=1)
+
+    run(scenario)
+
+
+@pytest.mark.costly
+def test_new_leader_restarts_nothing_and_removes_the_last_worker() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        starts: list[int] = []
+        await db.call(Queue.add, [1])
+        world.host("a").start(serve, 3600, starts)
+        await wait_for_counts(db, running=1)
+        assert world.leader is not None
+        with world.crash(world.leader):
+            await trio.sleep(8)
+        with world.crash("a"):
+            await db.call(Queue.add, [2])
+            await wait_for_counts(db, 10, workers=0, running=0)
+            assert starts == [1]
+            assert [(await db.call(Queue.status, key)).attempts for key in (1, 2)] == [1, 1]
+
+    run(scenario, members=3)
+
+
+def test_worker_joins_again_after_an_outage() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        starts: list[int] = []
+        async with db.work(Queue.jobs, sleep, 3600.0, starts, slots=1, ttl=2):
+            await db.call(Queue.add, [1])
+            await trio.sleep(0.5)
+            with world.crash(world.members[0]):
+                await trio.sleep(3)
+            await trio.sleep(7)
+            assert starts == [1, 1] and (await db.call(Queue.status, 1)).attempts == 2
+
+    run(scenario)
+
+
+def test_idle_worker_writes_no_more_than_a_lease() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        entries = []
+        await db.call(Queue.cancel, 1)
+        for block in (db.lease(ttl=5), db.work(Queue.jobs, sleep, 0.0, list[int](), slots=1)):
+            async with block:
+                before = await db.status()
+                await trio.sleep(8)
+                entries.append((await db.status()).raft_index - before.raft_index)
+        assert entries[1] <= entries[0]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        ("slots", 0),
+        ("slots", 1001),
+        ("slots", 1.5),
+        ("labels", "gpu"),
+        ("grace", -1),
+        ("ttl", 0),
+        ("node", 1),
+    ],
+)
+def test_bad_option_is_named(option: str, value: Any) -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        options: Any = {"slots": 1, option: value}
+        with pytest.raises((TypeError, ValueError), match=f"{option} must"):
+            db.work(Queue.jobs, sleep, 0.0, list[int](), **options)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("cancels_main", [False, True])
+def test_only_an_uncancelled_asyncio_task_finishes_its_job(cancels_main: bool) -> None:
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        if key == 1:
+            await db.call(Queue.finish, key, "done", held=held)
+        elif key == 2:
+            await asyncio.sleep(3600)
+        elif key == 3:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(3600)
+
+    async def main() -> None:
+        with suppress(asyncio.CancelledError):
+            async with tercet.connect() as db, db.work(Queue.jobs, task, db, slots=4):
+                await asyncio.sleep(0.5)
+                for other in asyncio.all_tasks():
+                    if cancels_main or other is not asyncio.current_task():
+                        other.cancel()
+                await asyncio.sleep(0.5)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [0, 1, 2, 3])
+        await world.host("a").run(lambda: asyncio.run(main()))
+        await wait_for_counts(db, 0, jobs=2, workers=0)
+        assert await db.call(Queue.read) == {1: "done"}
+
+    run(scenario)
+
+
+def test_blocked_asyncio_loop_loses_its_jobs() -> None:
+    async def task(key: int, value: str, held: Attempt) -> None:
+        time.sleep(200)  # noqa: ASYNC251
+
+    async def main() -> None:
+        async with tercet.connect() as db, db.work(Queue.jobs, task, slots=1, ttl=2):
+            await asyncio.sleep(3600)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1])
+        world.host("a").start(lambda: asyncio.run(main()))
+        await wait_for_counts(db, running=1)
+        await wait_for_counts(db, ready=1, workers=0)
+
+    run(scenario)
+
+
+@pytest.mark.costly
+def test_full_database_drains_and_repeats_no_job_that_needs_space() -> None:
+    is_full = trio.Event()
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        await is_full.wait()
+        if key == 0:
+            await db.call(Queue.finish, key, "r" * 1000, held=held)
+        elif held.attempt == 1:
+            raise ConnectionError
+
+    async def service() -> None:
+        member = tercet.member("n1", machines=[Queue], quota_backend_bytes=1_000_000)
+        async with member as db, db.work(Queue.jobs, task, db, slots=2):
+            await db.call(Queue.add, [0, 1, 2])
+            with suppress(tercet.Rejected):
+                for key in range(100, 200):
+                    await db.call(Queue.add, [key], "x" * 50_000, label="none")
+            is_full.set()
+            await trio.sleep(8)
+            await wait_for_counts(db, 0, scheduled=1, failed=0, ready=key - 100)
+            assert (await db.call(Queue.status, 0)).attempts == 1
+            for filler in range(100, key):
+                await db.call(Queue.cancel, filler)
+            await wait_for_counts(db, 60, jobs=0)
+
+    SimulatedWorld(1).run(lambda world: world.host("shop").run(service))
+
+
+class PatientQueue(Queue, name="queue"):
+    jobs: tercet.JobTable[int, str] = tercet.job_options(max_backoff=1)
+
+
+@pytest.mark.costly
+@tercet.simulate(seeds=3)
+async def test_each_job_finishes_once_under_faults(world: SimulatedWorld) -> None:
+    peers = {name: name for name in ("n1", "n2", "n3")}
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        await trio.sleep(0.7)
+        if key % 5 == 0 and held.attempt == 1:
+            raise ConnectionError
+        await db.call(Queue.finish, key, value, held=held)
+
+    async def node(name: str) -> None:
+        member = tercet.member(name, peers=peers, machines=[PatientQueue])
+        async with member as db, db.work(PatientQueue.jobs, task, db, slots=2):
+            await trio.sleep_forever()
+
+    for name in peers:
+        world.host(name).start(node, name)
+    async with tercet.connect("n1:2379,n2:2379,n3:2379", timeout=600) as db:
+        await db.call(Queue.add, list(range(4)), "x", group="g")
+        await db.call(Queue.add, list(range(4, 16)), "x")
+        await world.wait_until_healed()
+        await wait_for_counts(db, 120, jobs=0, workers=3)
+        assert await db.call(Queue.read) == dict.fromkeys(range(16), "x")

@@ -1,0 +1,334 @@
+"""The scheduler makes the same decisions as a model that has no indexes, and searches all jobs each time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import count
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+import tercet
+from tercet.core.group import Group
+from tercet.net.statemachine.jobs.rows import PARTS, JobRows, WorkerRow, part_types
+from tercet.net.statemachine.jobs.scheduler import AVOID_SECONDS, Ending, Scheduler
+from tercet.net.statemachine.table import ItemCodec
+
+CODECS = {part: ItemCodec(*types, part, part) for part, types in part_types(int, str).items()}
+KEYS = st.integers(0, 9)
+WORKERS = st.integers(1, 3)
+LABELS = st.sampled_from(["", "gpu"])
+JOBS = st.tuples(KEYS, st.integers(0, 1), st.sampled_from([0, 0, 5]), st.sampled_from(["a", "", "b"]), LABELS)
+
+
+class Timers(dict[int, object]):
+    def set(self, number: int, key: object) -> None:
+        assert number not in self
+        self[number] = key
+
+    def cancel(self, number: int) -> None:
+        del self[number]
+
+
+class Bench:
+    """A job table with a clock."""
+
+    def __init__(self, max_attempts: int = 20) -> None:
+        self.rows = JobRows[int](lambda part: CODECS[part].open(Group(), None))
+        self.options = tercet.job_options(max_attempts=max_attempts)
+        self.timers = Timers()
+        self.now = 0.0
+
+    def scheduler(self, held: tuple[int, int] | None = None) -> Scheduler[int]:
+        return Scheduler(self.rows, self.options, self.timers, self.now, held)
+
+    def fill(self, jobs: int, workers: int, slots: int) -> None:
+        for key in range(jobs):
+            self.scheduler().add(key, "", 0, 0, "", "")
+        for worker in range(workers):
+            self.scheduler().join(worker, WorkerRow("", slots, [""]))
+
+    def dispatch(self, *lost_workers: int, is_full: bool = False) -> float:
+        return self.scheduler().dispatch(lost_workers, lambda _: True, is_full=is_full)
+
+
+@dataclass(eq=False)
+class Job:
+    key: int
+    rank: tuple[int, int]
+    group: str
+    label: str
+    state: str
+    due: float
+    attempts: int = 0
+    token: int = 0
+    needs_space: bool = False
+
+
+@dataclass
+class Worker:
+    slots: int
+    label: str
+    avoided_until: float = 0
+
+
+class Comparison(RuleBasedStateMachine):
+    def __init__(self) -> None:
+        super().__init__()
+        self.real = Bench(max_attempts=3)
+        self.jobs: dict[int, Job] = {}
+        self.workers: dict[int, Worker] = {}
+        self.attempts: dict[tuple[int, int], Job] = {}
+        self.limits: dict[str, int] = {"a": 1, "b": 1}
+        self.is_full = False
+        self.arrivals = count()
+
+    @initialize(jobs=st.lists(JOBS, min_size=6, max_size=12), limit=st.integers(1, 2))
+    def start(self, jobs: list[tuple[int, int, int, str, str]], limit: int) -> None:
+        self.set_limit("a", limit)
+        self.join(1, 2, "gpu")
+        self.join(2, 1, "")
+        for job in jobs:
+            self.add(job)
+
+    @rule(job=JOBS)
+    def add(self, job: tuple[int, int, int, str, str]) -> None:
+        key, priority, delay, group, label = job
+        if key in self.jobs:
+            with pytest.raises(tercet.Rejected):
+                self.real.scheduler().add(key, "", priority, delay, group, label)
+        else:
+            self.real.scheduler().add(key, "", priority, delay, group, label)
+            rank = (-priority, next(self.arrivals))
+            self.jobs[key] = Job(key, rank, group, label, "scheduled", self.real.now + delay)
+
+    @precondition(lambda self: self.jobs)
+    @rule(data=st.data(), action=st.sampled_from(["delete", "fail", "retry"]), is_own=st.booleans())
+    def change(self, data: st.DataObject, action: str, is_own: bool) -> None:
+        job = self.jobs[data.draw(st.sampled_from(list(self.jobs)))]
+        held = next((attempt for attempt in self.attempts if is_own and attempt[1] == job.token), None)
+        scheduler = self.real.scheduler(held)
+        if action == "delete":
+            scheduler.delete(job.key)
+            del self.jobs[job.key]
+        elif action == "fail":
+            scheduler.fail(job.key, "")
+            job.state = "failed"
+        elif job.state == "running":
+            with pytest.raises(tercet.Rejected):
+                scheduler.retry(job.key)
+            return
+        else:
+            scheduler.retry(job.key)
+            job.state = "ready"
+            job.attempts = 0
+        job.token = 0
+        if held:
+            del self.attempts[held]
+            self.workers[held[0]].avoided_until = 0
+
+    @rule(group=st.sampled_from("ab"), limit=st.none() | st.integers(0, 3))
+    def set_limit(self, group: str, limit: int | None) -> None:
+        self.real.scheduler().set_group_limit(group, limit)
+        self.limits[group] = 1 if limit is None else limit
+
+    @rule(worker=WORKERS, slots=st.integers(0, 3), label=LABELS)
+    def join(self, worker: int, slots: int, label: str) -> None:
+        model = self.workers.setdefault(worker, Worker(slots, label))
+        model.slots = slots
+        self.real.scheduler().join(worker, WorkerRow("", slots, sorted({"", model.label})))
+
+    @rule(worker=WORKERS, has_left=st.booleans())
+    def end_lease(self, worker: int, has_left: bool) -> None:
+        if has_left:
+            self.real.scheduler().leave(worker)
+        self.real.scheduler().dispatch([worker], lambda _: False, is_full=self.is_full)
+        for attempt in [attempt for attempt in self.attempts if attempt[0] == worker]:
+            self.end_in_model(attempt, Ending.NOT_STARTED if has_left else Ending.FAILED)
+        self.workers.pop(worker, None)
+
+    @precondition(lambda self: self.attempts)
+    @rule(data=st.data(), ending=st.sampled_from([Ending.FAILED, *Ending]), seconds=st.sampled_from([3, 0]))
+    def report_twice(self, data: st.DataObject, ending: Ending, seconds: int) -> None:
+        attempt = data.draw(st.sampled_from(list(self.attempts)))
+        self.real.scheduler().end_attempt(*attempt, ending)
+        self.real.scheduler().end_attempt(*attempt, ending)
+        self.end_in_model(attempt, ending)
+        self.real.now += seconds
+
+    @rule(seconds=st.sampled_from([1, 5, 31]), is_full=st.booleans())
+    def wait(self, seconds: int, is_full: bool) -> None:
+        self.real.now += seconds
+        self.is_full = is_full
+
+    def end_in_model(self, attempt: tuple[int, int], ending: Ending) -> None:
+        job = self.attempts.pop(attempt)
+        if job.token != attempt[1]:
+            return
+        job.token = 0
+        worker = self.workers[attempt[0]]
+        if ending is Ending.FINISHED:
+            worker.avoided_until = 0
+            del self.jobs[job.key]
+        elif ending is Ending.NOT_STARTED:
+            job.attempts -= 1
+            job.state = "ready"
+        else:
+            worker.avoided_until = self.real.now + AVOID_SECONDS
+            job.state = "failed" if job.attempts == 3 else "scheduled"
+            job.needs_space = ending is Ending.NO_SPACE
+            job.due = self.real.rows.jobs[job.key].since
+            assert job.state == "failed" or 1 <= (job.due - self.real.now) / 2 ** (job.attempts - 1) <= 1.5
+
+    def group_allows(self, job: Job) -> bool:
+        if not job.group:
+            return True
+        limit = self.limits[job.group]
+        if sum(other.group == job.group for other in self.attempts.values()) >= limit:
+            return False
+        waiting = [
+            other for other in self.jobs.values() if other.group == job.group and other.state != "failed"
+        ]
+        first = [other for other in waiting if other.attempts] or waiting
+        return limit > 1 or job.rank == min(
+            (other.rank for other in first if other.state == "ready"), default=None
+        )
+
+    def free_workers(self, job: Job) -> dict[int, float]:
+        """Return the load of each worker that may start the job now."""
+        if job.state != "ready" or not self.group_allows(job):
+            return {}
+        able = [
+            number
+            for number, worker in self.workers.items()
+            if worker.slots and job.label in ("", worker.label)
+        ]
+        if job.attempts:
+            able = [number for number in able if self.workers[number].avoided_until <= self.real.now] or able
+        busy = Counter(worker for worker, _ in self.attempts)
+        loads = {number: busy[number] / self.workers[number].slots for number in able}
+        return {number: load for number, load in loads.items() if load < 1}
+
+    @invariant()
+    def dispatch_matches_the_model(self) -> None:
+        rows = self.real.rows
+        wait = self.real.dispatch(is_full=self.is_full)
+        for job in self.jobs.values():
+            if job.state == "scheduled" and not (job.needs_space and self.is_full):
+                if job.due <= self.real.now:
+                    job.state = "ready"
+                else:
+                    assert 0 < wait <= job.due - self.real.now
+        for worker, token in sorted(set(rows.attempts) - set(self.attempts), key=lambda attempt: attempt[1]):
+            job = min(filter(self.free_workers, self.jobs.values()), key=lambda job: job.rank)
+            assert rows.attempts[worker, token][0] == job.key
+            assert self.free_workers(job)[worker] == min(self.free_workers(job).values())
+            self.attempts[worker, token] = job
+            job.state = "running"
+            job.token = token
+            job.attempts += 1
+        assert not any(map(self.free_workers, self.jobs.values()))
+
+        assert set(rows.attempts) == set(self.attempts)
+        assert all(
+            rows.is_running(*attempt) == (job.token == attempt[1]) for attempt, job in self.attempts.items()
+        )
+        expected = {key: (job.state, job.attempts) for key, job in self.jobs.items()}
+        assert {key: (row.state, row.attempts) for key, row in rows.jobs.items()} == expected
+        assert Counter(rows.counts()) == Counter(job.state for job in self.jobs.values())
+        assert sum(rows.ready_since.values()) == rows.counts()["ready"]
+        assert set(self.real.timers.values()) == set(rows.failed)
+
+    def teardown(self) -> None:
+        for key in self.real.rows.jobs:
+            self.real.scheduler().delete(key)
+        for group in self.limits:
+            self.real.scheduler().set_group_limit(group, None)
+        self.real.dispatch(*self.workers)
+        assert {part for part in PARTS if getattr(self.real.rows, part)} <= {"header"}
+
+
+@pytest.mark.costly
+def test_scheduler_matches_the_model() -> None:
+    run_state_machine_as_test(Comparison, settings=settings(max_examples=50, stateful_step_count=30))  # type: ignore[no-untyped-call]
+
+
+@pytest.mark.parametrize("sick_workers", [1, 2])
+def test_sick_workers_make_no_job_fail(sick_workers: int) -> None:
+    bench = Bench(max_attempts=3)
+    bench.fill(jobs=40, workers=4, slots=2)
+    for step in range(200):
+        bench.now += 0.25
+        bench.dispatch()
+        for worker, token in bench.rows.attempts:
+            if worker < sick_workers:
+                bench.scheduler().end_attempt(worker, token, Ending.FAILED)
+            elif step % 8 == 0:
+                bench.scheduler().end_attempt(worker, token, Ending.FINISHED)
+    assert not bench.rows.jobs
+
+
+def test_retry_returns_to_an_idle_worker_if_the_others_stay_busy() -> None:
+    bench = Bench()
+    bench.fill(jobs=2, workers=2, slots=1)
+    bench.dispatch()
+    bench.scheduler().end_attempt(*next(iter(bench.rows.attempts)), Ending.FAILED)
+    bench.now += 2
+    bench.now += bench.dispatch()
+    assert (bench.now, len(bench.rows.attempts)) == (AVOID_SECONDS, 1)
+    bench.dispatch()
+    assert len(bench.rows.attempts) == 2
+
+
+def test_default_options_retry_for_about_two_hours() -> None:
+    bench = Bench()
+    bench.fill(jobs=1, workers=1, slots=1)
+    for _ in range(20):
+        bench.now = bench.rows.jobs[0].since
+        bench.dispatch()
+        bench.scheduler().end_attempt(*next(iter(bench.rows.attempts)), Ending.FAILED)
+    assert bench.rows.failed and 1.75 < bench.now / 3600 < 2.7
+
+
+def test_job_that_kills_its_workers_fails_alone() -> None:
+    bench = Bench(max_attempts=10)
+    bench.fill(jobs=24, workers=3, slots=10)
+    while len(bench.rows.jobs) > len(bench.rows.failed):
+        bench.now += 2
+        bench.dispatch()
+        if attempt := bench.rows.jobs[5].attempt:
+            bench.dispatch(attempt[0])
+            bench.fill(jobs=0, workers=3, slots=10)
+        for attempt in bench.rows.attempts:
+            bench.scheduler().end_attempt(*attempt, Ending.FINISHED)
+    assert list(bench.rows.failed) == [5]
+
+
+def test_each_phase_of_a_dispatch_is_bounded_and_the_next_continues() -> None:
+    bench = Bench()
+    bench.fill(jobs=200, workers=1, slots=200)
+    for state, lost_workers in (("running", []), ("scheduled", [0]), ("ready", [])):
+        assert bench.dispatch(*lost_workers) == 0 and bench.rows.counts()[state] == 128
+        assert bench.dispatch(*lost_workers) > 0 and bench.rows.counts()[state] == 200
+        bench.now += 2
+
+
+def test_lower_default_limit_applies_to_existing_offers() -> None:
+    bench = Bench()
+    bench.options = tercet.job_options(group_limit=2)
+    for key in range(2):
+        bench.scheduler().add(key, "", 0, 0, "g", "")
+    for slots in (1, 2):
+        bench.fill(jobs=0, workers=1, slots=slots)
+        assert bench.dispatch() > 0 and len(bench.rows.attempts) == 1
+        bench.options = tercet.job_options(group_limit=1)

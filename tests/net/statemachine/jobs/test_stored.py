@@ -1,0 +1,146 @@
+"""The rows of job tables on a leader: reading them without the class, deployments and times."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from enum import Enum
+from typing import Any
+
+import pytest
+
+import tercet
+from tercet.net.statemachine.jobs.stored import StoredJobs, stored_job_tables
+from tercet.net.statemachine.requests import Action, Calls
+from tercet.net.statemachine.table import ItemCodec
+
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.jobs import Cents, Euros, Queue
+
+
+def stored(leader: Harness, field: str = "jobs") -> StoredJobs:
+    return stored_job_tables(leader.member.custom.groups, leader.definition.name)[field]
+
+
+def join(leader: Harness, worker: int = 1, slots: int = 1, version: int = 1, converted_at: int = 0) -> None:
+    assert leader.call("jobs.join", worker, f"n{worker}", slots, [], version, converted_at) is None
+
+
+def test_operator_reads_and_repairs_jobs_of_a_full_database() -> None:
+    leader = Harness(Queue)
+    leader.call("add", [3, 2, 1])
+    leader.time += 10
+    leader.call("add", [4], "", 0, 0, "g", "gpu")
+    leader.call("add", [5], "", 0, 60)
+    assert stored(leader).unserved_labels() == ["", "gpu"]
+    leader.room = 0
+    join(leader)
+    jobs = stored(leader)
+    assert jobs.unserved_labels() == ["gpu"]
+    assert (list(jobs.keys_in("ready")), list(jobs.keys_in("scheduled"))) == ([2, 1, 4], [5])
+    assert (jobs.oldest_ready_since(), jobs.oldest_running_since()) == (1000, 1010)
+    assert jobs.status(3, leader.evaluator.time).node == "n1"
+
+    assert leader.call("jobs.retry", 5) is None and leader.call("jobs.delete", 3) is None
+    assert "has no job 3" in leader.call("jobs.delete", 3).message
+    assert stored(leader).counts() == {"scheduled": 0, "ready": 4, "running": 0, "failed": 0}
+    assert stored(leader).oldest_running_since() is None
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Painter(tercet.StateMachine):
+    jobs: tercet.JobTable[tuple[Color, datetime], None]
+
+    @tercet.command
+    def add(self) -> None:
+        self.jobs.add((Color.RED, datetime(2030, 1, 1, tzinfo=UTC)), None)
+
+
+def test_composite_key_is_read_as_plain_data() -> None:
+    leader = Harness(Painter)
+    leader.call("add")
+    join(leader)
+    [key] = stored(leader).keys_in("running")
+    assert key == ("red", datetime(2030, 1, 1, tzinfo=UTC)) and stored(leader).jobs[key].attempts == 1
+
+
+def test_backlog_has_about_two_rows_for_each_job() -> None:
+    leader = Harness(Queue)
+    leader.call("add", list(range(500)))
+    assert sum(map(len, leader.state().values())) < 2.1 * 500
+
+
+def test_dispatch_does_not_read_the_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Harness(Queue)
+    leader.call("add", list(range(1000, 1100)), "", 9, 0, "", "gpu")
+    for group in range(60):
+        leader.call("add", [2 * group, 2 * group + 1], "", 0, 0, str(group))
+    reads = []
+    decode = ItemCodec.decode_value
+
+    def counting(codec: ItemCodec, key: bytes, row: bytes) -> Any:
+        reads.append(key)
+        return decode(codec, key, row)
+
+    monkeypatch.setattr(ItemCodec, "decode_value", counting)
+    join(leader, slots=2)
+    assert len(reads) < 25 and list(stored(leader).keys_in("running")) == [0, 2]
+
+
+def test_only_workers_that_can_read_the_values_get_jobs() -> None:
+    leader = Harness(Euros)
+    join(leader, 1, slots=9)
+    join(leader, 2, slots=9, version=2, converted_at=2)
+    leader.call("add", [1, 2])
+    assert not leader.deploy(Cents)
+    assert leader.call("increase", 1, 0) is None  # a conversion is no change of a running value
+    leader.call("add", [3, 4, 5, 6])
+    assert [worker.busy for worker in stored(leader).workers.values()] == [2, 4]
+
+
+@pytest.mark.parametrize("declare", [tercet.field, tercet.job_options])
+def test_renamed_table_keeps_its_jobs(declare: Any) -> None:
+    class Renamed(tercet.StateMachine, name="painter"):
+        tasks: tercet.JobTable[tuple[Color, datetime], None] = declare(formerly="jobs")
+
+    leader = Harness(Painter)
+    leader.call("add")
+    assert not leader.deploy(Renamed)
+    leader.call("tasks.join", 1, "n1", 1, [], 1, 0)
+    assert stored(leader, "tasks").counts()["running"] == 1
+
+
+def test_upgrade_moves_a_table_into_a_job_table() -> None:
+    class Before(tercet.StateMachine, name="shop"):
+        jobs: tercet.Table[int, str]
+
+        @tercet.command
+        def add(self) -> None:
+            self.jobs[7] = "tea"
+
+    class After(tercet.StateMachine, name="shop", version=2):
+        jobs: tercet.JobTable[int, str]
+
+        def upgrade(self, version: int) -> None:
+            for key, value in self.former_value("jobs").items():
+                self.jobs.add(key, value)
+
+    leader = Harness(Before)
+    leader.call("add")
+    assert not leader.deploy(After)
+    assert list(stored(leader).keys_in("ready")) == [7]
+
+
+def test_reset_of_the_time_keeps_delays_and_the_order_of_tokens() -> None:
+    leader = Harness(Queue)
+    join(leader, slots=2)
+    leader.call("add", [1])
+    leader.call("add", [2], "", 0, 20)
+    leader.request(Calls("queue", "", []), action=Action.RESET_TIME)  # to the wall clock 0
+    assert leader.call("status", 2)["since"] == 20
+    assert leader.evaluator.next_due == leader.time + 20
+    leader.time += 20
+    leader.run()
+    assert list(stored(leader).keys_in("running")) == [1, 2]
