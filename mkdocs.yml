@@ -62,7 +62,7 @@ nav:
       - tutorial/1-one-member.md
       - tutorial/2-three-members.md
       - tutorial/3-simulated-test.md
-      - tutorial/4-spread.md
+      - tutorial/4-workers.md
       - tutorial/5-held.md
       - tutorial/6-http.md
       - tutorial/7-second-release.md
@@ -75,6 +75,7 @@ nav:
   - Build a service:
       - Replicated state machines: state-machines.md
       - Embed a member: embed.md
+      - Run background jobs: jobs.md
       - Spread work: spread.md
       - Retries, errors and events: state-machine-features.md
       - Recipes for a service: state-machine-recipes.md
@@ -86,7 +87,7 @@ nav:
           - An uptime monitor that runs its own cluster: examples/monitor.md
           - A booking service, from test to restore: examples/booking.md
           - Exclusive backup: examples/backup.md
-          - Job queue: examples/jobs.md
+          - Queue without a state machine: examples/jobs.md
           - Service registry: examples/services.md
           - Load balancer: examples/balancer.md
           - Notifications: examples/news.md

@@ -5,9 +5,7 @@ from __future__ import annotations
 import re
 import sqlite3
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
-from types import ModuleType
+from contextlib import closing
 
 import pytest
 import trio
@@ -15,6 +13,7 @@ import trio
 import tercet
 from tercet.net.client.recipes.spread import table_view
 
+from tests.support.docs.recipes import ENDPOINT, cluster, load, run_worker
 from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.costly
@@ -22,7 +21,6 @@ pytestmark = pytest.mark.costly
 PAGES = ("spread.md", "reference/spread.md", "concepts/commands.md", "concepts/leases.md")
 TEXT = "\n".join((DOCS / page).read_text() for page in PAGES)
 BLOCKS: list[str] = re.findall(r"```(?:python|sql)\n(.*?)```", TEXT, re.DOTALL)
-ENDPOINT = "n1:2379"
 simulate_once = tercet.simulate(faults="none", seeds=0)
 
 
@@ -34,32 +32,6 @@ def few_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
 def source_with(text: str) -> str:
     """Return the pages' code blocks that contain ``text``."""
     return "\n".join(block for block in BLOCKS if text in block)
-
-
-def load(source: str, **functions: object) -> ModuleType:
-    """Execute a recipe, with the ``functions`` that the guide leaves to the reader."""
-    recipe = ModuleType(__name__)
-    vars(recipe).update(functions, tercet=tercet, trio=trio)
-    exec(compile(source, "example", "exec", dont_inherit=True), vars(recipe))
-    return recipe
-
-
-@asynccontextmanager
-async def cluster(
-    world: tercet.SimulatedWorld, *machines: type[tercet.StateMachine]
-) -> AsyncIterator[tercet.Client]:
-    async def run_member() -> None:
-        async with tercet.member("n1", peers={"n1": "n1"}, machines=machines):
-            await trio.sleep_forever()
-
-    world.host("n1", run_member)
-    async with tercet.connect(ENDPOINT) as db:
-        yield db
-
-
-async def run_worker(recipe: ModuleType) -> None:
-    async with tercet.connect(ENDPOINT) as db:
-        await recipe.serve(db)
 
 
 async def render(text: str) -> str:

@@ -107,7 +107,7 @@ def test_second_release_passes_all_tests_and_an_upgrade_under_faults(tmp_path: P
 
 
 @pytest.mark.nightly
-def test_asyncio_node_stops_without_delaying_jobs(tmp_path: Path) -> None:
+def test_asyncio_node_stops_without_repeating_work(tmp_path: Path) -> None:
     files = files_after(CHAPTERS[:-1])
     apply_patch("--- test_stop.py\n-from jobs import serve\n+from on_asyncio import main as serve\n", files)
     save(files, tmp_path)
