@@ -28,6 +28,8 @@ FROZEN_DICT: Final[Any] = getattr(builtins, "frozendict", ())
 NESTING_MAX: Final = 128
 #: The built-in types that ``check_round_trip(may_change_type=True)`` allows to become a declared type.
 _CONVERTIBLE_BUILTINS: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
+#: Two equal values of one of these types need no further comparison.
+_PRIMITIVES: Final = EXACT_IN_JSON | {float, bytes}
 #: What msgspec raises for a value that it cannot encode or decode.
 _MSGSPEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _SHOWN_CHARACTERS_MAX: Final = 80  # of a value in an error message
@@ -294,8 +296,8 @@ def _first_difference(
     if value_class is not type(decoded):
         is_allowed = _is_allowed_type_change(value, decoded, may_change_type)
         return None if is_allowed else _Difference(value, decoded)
-    if value_class in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
-        return None if value == decoded else _Difference(value, decoded)
+    if value_class in _PRIMITIVES and value == decoded:
+        return None
     parts = _parts_of(value)
     if parts is None:
         return None if _is_same_leaf_value(value, decoded) else _Difference(value, decoded)
@@ -309,12 +311,15 @@ def _first_difference(
     is_builtin_collection = value_class in _CONVERTIBLE_BUILTINS
     if not is_builtin_collection and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         decoded_parts = _reordered_to_match(parts, decoded_parts)
         if decoded_parts is None:
             # Some element has no equal counterpart. That is expected if elements may change their type.
             return None if may_change_type else _Difference(value, decoded)
     for part, decoded_part in zip(parts, decoded_parts, strict=True):
+        part_class = type(part)
+        if part_class in _PRIMITIVES and part_class is type(decoded_part) and part == decoded_part:
+            continue  # saves a call for most parts
         difference = _first_difference(part, decoded_part, may_change_type, levels_left - 1)
         if difference is not None:
             return difference
@@ -408,8 +413,10 @@ def _parts_of(value: Any) -> Sequence[Any] | None:
 
     The parts of a dict are its keys, followed by its values.
     """
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
     if isinstance(value, (dict, FROZEN_DICT)):
         return [*value, *value.values()]
     if isinstance(value, set | frozenset):

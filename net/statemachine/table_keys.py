@@ -28,7 +28,7 @@ from ast import literal_eval
 from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, timedelta
 from itertools import repeat
-from operator import index
+from operator import call, index
 from types import GenericAlias
 from typing import Annotated, Any, Final, TypeAlias
 from uuid import UUID
@@ -226,12 +226,12 @@ def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder
     """
 
     def encode(key: Any) -> bytes:
-        _require_type(key, tuple)
+        if type(key) is not tuple:  # saves a call in the common case
+            _require_type(key, tuple)
         if length is not None and len(key) > length:
             raise TypeError(f"expected {length} parts, got {len(key)}")
         # A tuple with fewer parts is allowed, because it can be the bound of a range.
-        parts = [encode_part(part) for encode_part, part in zip(encoders, key, strict=False)]
-        return b"(%b\0" % b"".join(parts)
+        return b"(%b\0" % b"".join(map(call, encoders, key))
 
     return encode
 
