@@ -6,6 +6,7 @@ The worker sends the tokens that it knows, so a member keeps no state for it bet
 from __future__ import annotations
 
 from functools import partial
+from itertools import zip_longest
 
 import trio
 
@@ -16,7 +17,7 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.replica.replica import Replica
 from tercet.net.statemachine.jobs.rows import WorkerRow
-from tercet.net.statemachine.jobs.stored import stored_job_tables
+from tercet.net.statemachine.jobs.stored import StoredJobs, stored_job_tables
 from tercet.net.statemachine.layout import TIME
 from tercet.net.world import Clock
 
@@ -45,8 +46,7 @@ class AttemptService:
         await caller.read_index()
         method = f"{request.field}.fetch"
         await caller.require(partial(check_call, machine=request.machine, method=method, kind=READ))
-        current = _attempts_of(request, self._replica.machine)
-        if current.has_worker and current.tokens == request.tokens and current.cancelled == request.cancelled:
+        if _is_up_to_date(request, self._replica.machine):
             changed = trio.Event()
             self._waiting[changed] = (request, self._worker_row(request))
             try:
@@ -68,13 +68,28 @@ class AttemptService:
                 changed.set()
 
     def _worker_row(self, request: rpc.AttemptsRequest) -> WorkerRow | None:
-        table = stored_job_tables(self._replica.machine.custom.groups, request.machine).get(request.field)
-        return None if table is None else table.workers.get(request.worker)
+        table = _table_of_worker(request, self._replica.machine)
+        return None if table is None else table.workers[request.worker]
+
+
+def _table_of_worker(request: rpc.AttemptsRequest, machine: Machine) -> StoredJobs | None:
+    """Return the job table of a request; None if the table or the worker does not exist."""
+    table = stored_job_tables(machine.custom.groups, request.machine).get(request.field)
+    return table if table is not None and request.worker in table.workers else None
+
+
+def _is_up_to_date(request: rpc.AttemptsRequest, machine: Machine) -> bool:
+    """Return whether the worker exists and knows its attempts. This stops at the first token that differs."""
+    table = _table_of_worker(request, machine)
+    if table is None or table.workers[request.worker].cancelled != list(request.cancelled):
+        return False
+    tokens = (token for _, token in table.attempts.keys(prefix=(request.worker,)))
+    return all(stored == known for stored, known in zip_longest(tokens, request.tokens))
 
 
 def _attempts_of(request: rpc.AttemptsRequest, machine: Machine) -> rpc.AttemptsResponse:
-    table = stored_job_tables(machine.custom.groups, request.machine).get(request.field)
-    if table is None or request.worker not in table.workers:
+    table = _table_of_worker(request, machine)
+    if table is None:
         return rpc.AttemptsResponse()
     tokens = [token for _, token in table.attempts.keys(prefix=(request.worker,))]
     cancelled = table.workers[request.worker].cancelled

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -34,6 +34,7 @@ from ..layout import Time
 from ..table import Table
 
 K = TypeVar("K")
+V = TypeVar("V")
 JobState: TypeAlias = Literal["scheduled", "ready", "running", "failed"]
 #: The label, whether it is a retry, the negated priority, and the number.
 Offer: TypeAlias = tuple[str, bool, int, int]
@@ -173,32 +174,37 @@ def part_name(field: str, part: str) -> str:
     return f"{field}:{part}"
 
 
+class _Part(Generic[K, V]):
+    """Opens a part on its first access. Later accesses find the table in the instance."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, rows: JobRows[Any] | None, owner: type) -> Table[K, V]:
+        if rows is None:
+            raise AttributeError(f"only an instance has the part {self._name}")
+        table = rows._open_part(self._name)
+        setattr(rows, self._name, table)
+        return table
+
+
 class JobRows(Generic[K]):
     """The parts of one job table. ``open_part`` opens each on its first use."""
 
-    values: Table[K, Any]
-    jobs: Table[K, JobRow]
-    scheduled: Table[tuple[bool, float, int], K]
-    ready: Table[PageKey, dict[int, K]]
-    ready_since: Table[int, int]
-    offers: Table[Offer, K]
-    attempts: Table[tuple[int, int], tuple[K, str]]
-    failed: Table[K, None]
-    workers: Table[int, WorkerRow]
-    groups: Table[str, GroupRow]
-    header: Table[int, Header]
+    values: _Part[K, Any] = _Part()
+    jobs: _Part[K, JobRow] = _Part()
+    scheduled: _Part[tuple[bool, float, int], K] = _Part()
+    ready: _Part[PageKey, dict[int, K]] = _Part()
+    ready_since: _Part[int, int] = _Part()
+    offers: _Part[Offer, K] = _Part()
+    attempts: _Part[tuple[int, int], tuple[K, str]] = _Part()
+    failed: _Part[K, None] = _Part()
+    workers: _Part[int, WorkerRow] = _Part()
+    groups: _Part[str, GroupRow] = _Part()
+    header: _Part[int, Header] = _Part()
 
     def __init__(self, open_part: Callable[[str], Table[Any, Any]]) -> None:
         self._open_part = open_part
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, part: str) -> Table[Any, Any]:
-            if part not in PARTS:
-                raise AttributeError(part)
-            table = self._open_part(part)
-            setattr(self, part, table)
-            return table
 
     @property
     def clock_offset(self) -> float:

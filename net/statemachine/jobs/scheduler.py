@@ -268,12 +268,16 @@ class Scheduler(Generic[K]):
         if not self._rows.ready:
             return
         takers = self._takers_by_queue(workers)
-        heads = {queue: self._first_startable(*queue) for queue in takers}
+        ungrouped = {(label, is_retry): self._ready_heads(label, "", is_retry) for label, is_retry in takers}
+
+        def head_of(queue: tuple[str, bool]) -> _Candidate[K] | None:
+            return self._first_startable(*queue, next(ungrouped[queue], None))
 
         def load(worker_id: int) -> tuple[float, int]:
             worker = workers[worker_id]
             return worker.busy / worker.slots, worker.last_token
 
+        heads = {queue: head_of(queue) for queue in takers}
         while any(heads.values()):
             best = min(filter(None, heads.values()))
             queue = (best.label, best.is_retry)
@@ -296,7 +300,7 @@ class Scheduler(Generic[K]):
                 self._start_attempt(best.key, job, worker_id)
             for changed in dict.fromkeys(changed_queues):
                 if changed in heads:
-                    heads[changed] = self._first_startable(*changed)
+                    heads[changed] = head_of(changed)
             yield best.key
 
     def _takers_by_queue(self, workers: dict[int, WorkerRow]) -> dict[tuple[str, bool], list[int]]:
@@ -316,9 +320,10 @@ class Scheduler(Generic[K]):
                     takers[label, is_retry] = free
         return takers
 
-    def _first_startable(self, label: str, is_retry: bool) -> _Candidate[K] | None:
-        """Return the first among the offers and the ready jobs without a group."""
-        ungrouped = self._first_ready(label, "", is_retry)
+    def _first_startable(
+        self, label: str, is_retry: bool, ungrouped: _Candidate[K] | None
+    ) -> _Candidate[K] | None:
+        """Return the first among the offers and ``ungrouped``, the first ready job without a group."""
         if self._rows.offers:
             for (_, _, negated_priority, number), key in self._rows.offers.items(prefix=(label, is_retry)):
                 offered = _Candidate(negated_priority, number, label, is_retry, key)
@@ -326,11 +331,15 @@ class Scheduler(Generic[K]):
         return ungrouped
 
     def _first_ready(self, label: str, group: str, is_retry: bool) -> _Candidate[K] | None:
+        return next(self._ready_heads(label, group, is_retry), None)
+
+    def _ready_heads(self, label: str, group: str, is_retry: bool) -> Iterator[_Candidate[K]]:
+        """Yield the job that is first in a queue at each step. Jobs may leave meanwhile, but not enter."""
         for page in self._rows.ready.values(prefix=(label, group, is_retry)):
-            number = min(page)
-            key = page[number]
-            return _Candidate(-self._rows.jobs[key].priority, number, label, is_retry, key)
-        return None
+            while page:
+                number = min(page)
+                key = page[number]
+                yield _Candidate(-self._rows.jobs[key].priority, number, label, is_retry, key)
 
     # ---- groups
 
