@@ -194,7 +194,11 @@ def test_backup_service_deletes_only_what_makes_needed_room(
 @pytest.mark.costly
 def test_backup_service_makes_room_for_a_stopped_member_only_if_it_can(tmp_path: Path) -> None:
     endpoint = f"unix://{tmp_path}/stopped"
-    with disk_with_snapshots(tmp_path, 206) as disk:
+    with disk_with_snapshots(tmp_path, 206) as disk:  # a volume without a member
+        assert not run_backup(endpoint, disk)
+        assert len(list(disk.glob("*Z.db"))) == 4
+    with disk_with_snapshots(tmp_path, 270) as disk:
+        (disk / "segment.wal").write_bytes(bytes(64 << 20))
         (disk / "link").hardlink_to(disk / "20200101T000000Z.db")
         assert not run_backup(endpoint, disk)
         assert len(list(disk.glob("*Z.db"))) == 4

@@ -31,6 +31,8 @@ _QUOTA_FACTOR: Final = 3.5
 _LOG_BYTES: Final = 200 << 20
 #: One more segment of the log, and a margin.
 _LOG_BYTES_MIN: Final = 80 << 20
+#: Less than any member takes, because it preallocates a segment of the log.
+_MEMBER_BYTES_MIN: Final = 32 << 20
 #: The snapshot of a small database consists mostly of partly filled pages.
 _SNAPSHOT_OVERHEAD_BYTES: Final = 1 << 20
 _METRICS_SECONDS: Final = 30.0  # Fixed: the backup continues without the metrics.
@@ -51,7 +53,8 @@ def backup(directory: Path) -> None:
         interrupted.unlink()
     query = subprocess.run([*_TERCETCTL, "endpoint", "status", "-w", "json"], stdout=subprocess.PIPE)
     if query.returncode:
-        _make_room(directory, [_LOG_BYTES])  # a full disk may be what keeps the member from starting
+        if _may_contain_member(directory):
+            _make_room(directory, [_LOG_BYTES])  # a full disk may be what keeps the member from starting
         raise click.ClickException("no snapshot was saved, because the member did not report its size")
     report = json.loads(query.stdout)[0]
     status = report["Status"]
@@ -89,6 +92,12 @@ def _older_snapshots(directory: Path) -> list[Path]:
     # After the clock was set back, the last one of either group may be the newest.
     future = snapshots[len(past) :]
     return future[:-1] + past[:-1]
+
+
+def _may_contain_member(directory: Path) -> bool:
+    """Return whether the volume has enough data besides the snapshots to be that of a stopped member."""
+    snapshot_bytes = sum(path.lstat().st_blocks * 512 for path in directory.glob("*.db"))
+    return shutil.disk_usage(directory).used - snapshot_bytes >= _MEMBER_BYTES_MIN
 
 
 def _may_share_disk(directory: Path, endpoint: str, database_bytes: int) -> bool:
