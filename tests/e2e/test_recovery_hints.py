@@ -191,3 +191,66 @@ def test_corrupt_member_is_identified_and_replaced_after_a_full_restart(tmp_path
         run_suggested_commands(member, message)
         cluster.wait_healthy()
         assert get(member, "key") == b"value"
+
+
+def run_tool(name: str, *arguments: str | Path) -> None:
+    command = [Path(sys.executable).with_name(name), *arguments]
+    subprocess.run(command, env=environment() | CTL_TIMEOUT_ENV, check=True, timeout=TIMEOUT)
+
+
+def damage_backend(member: Member) -> str:
+    """Write a key, stop the member, damage the stored value, and return the error of the next start."""
+    put(member, "key", "precious")
+    assert member.stop() == 0
+    flip(member.data_dir / "member" / "backend", b"precious")
+    return failed_start(member)
+
+
+@pytest.mark.costly
+def test_corrupt_one_of_two_members_is_replaced_after_the_recovery_of_the_other(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 2) as cluster:
+        survivor, member = cluster.members
+        message = damage_backend(member)
+        assert "has all the data but no quorum. Stop it, run 'tercetutl recover'" in message
+        survivor.stop()
+        run_tool("tercetutl", "recover", survivor.data_dir)
+        survivor.start()
+        cluster.wait_healthy([survivor])
+        run_suggested_commands(member, message)
+        cluster.wait_healthy()
+        assert get(member, "key") == b"precious"
+
+
+@pytest.mark.costly
+def test_single_member_without_a_readable_backend_is_restored_from_a_snapshot(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        [member] = cluster.members
+        put(member, "key", "value")
+        snapshot = tmp_path / "backup.db"
+        run_tool("tercetctl", "--endpoints", member.endpoint, "snapshot", "save", snapshot)
+        assert member.stop() == 0
+        (member.data_dir / "member" / "backend").write_text("not a database")
+        message = failed_start(member)
+        assert "Restore the newest snapshot" in message
+        run_suggested_commands(member, message.replace("SNAPSHOT", str(snapshot)))
+        cluster.wait_healthy()
+        assert get(member, "key") == b"value"
+
+
+@pytest.mark.costly
+def test_corrupt_member_with_peers_is_replaced_after_the_suggested_move(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    peers = ",".join(f"n{number}={HOST}:{port}" for number, port in enumerate(free_ports(3)))
+    for number, member in enumerate(cluster.members):
+        url = f"http://{member.endpoint}"
+        member.arguments = [
+            f"--name=n{number}", f"--peers={peers}", f"--data-dir={member.data_dir}",
+            f"--listen-client-urls={url}", f"--advertise-client-urls={url}",
+        ]  # fmt: skip
+    with cluster:
+        member = cluster.members[2]
+        message = damage_backend(member)
+        assert "Move the data aside and start again" in message
+        run_suggested_commands(member, f"{message}\n  {shlex.join([*member.program, *member.arguments])}")
+        wait_until("the new member is a voter", lambda: member.http("/v3/kv/range", {"key": text("key")}))
+        assert get(member, "key") == b"precious"

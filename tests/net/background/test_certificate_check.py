@@ -100,6 +100,9 @@ def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> 
             health = await health_after(days=0)
             assert health.state == "healthy"
             assert "2024-11-13 at 22:13 UTC, and has unusable TLS files: tls: private key" in health.summary
+            world.disk.remove("/cert")
+            health = await health_after(days=0)
+            assert "2024-11-13 at 22:13 UTC, and has unusable TLS files: open /cert" in health.summary
             install(world, renewed, authority)
             assert not (await health_after(days=2)).warnings
             nursery.cancel_scope.cancel()
@@ -107,6 +110,6 @@ def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> 
     run_on_host(simulation, program)
     lines = simulation.sim.host("host").lines
     hints = [str(fields["hint"]) for _, _, text, fields in lines if "certificate that expires" in text]
-    assert len(hints) == 3
+    assert len(hints) == 4
     assert f"--member {config.name}=" in hints[0]
     assert "--client" in hints[0]
