@@ -7,6 +7,7 @@ The revocation list is not among them: a handshake fails while that file is unre
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -48,6 +49,7 @@ class CheckedFiles:
         own = (settings.cert_file, settings.key_file, settings.client_cert_file, settings.client_key_file)
         self._paths = [path for path in (*own, settings.trusted_ca_file, ca_file) if path]
         self._accepted: _Contents | None = None
+        self._error = ""  # of the last reload that had a free descriptor
 
     def in_use(self) -> HasDisk:
         return self._accepted or self._world
@@ -59,11 +61,15 @@ class CheckedFiles:
             if even_if_unchanged or contents != self._accepted:
                 self._check(contents)
         except OSError as problem:
-            return problem.strerror or str(problem)
+            # A burst of connections would otherwise make all members advise replacing intact files.
+            if problem.errno not in (errno.EMFILE, errno.ENFILE):
+                self._error = problem.strerror or str(problem)
         except TlsError as problem:
-            return str(problem)
-        self._accepted = contents
-        return ""
+            self._error = str(problem)
+        else:
+            self._accepted = contents
+            self._error = ""
+        return self._error
 
     def _check(self, contents: _Contents) -> None:
         if self._verify is not None:

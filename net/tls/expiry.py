@@ -82,6 +82,7 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
     """
     for prefix, settings in (("", client), ("peer-", peer)):
         reload_error = settings.files.reload() if settings.files else ""
+        source = settings.files.in_use() if settings.files else world
         for flag, path in (
             ("cert-file", settings.cert_file),
             ("client-cert-file", settings.client_cert_file),
@@ -89,7 +90,7 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
         ):
             if path:
                 try:
-                    certificates = _parse(world.disk.read(path))
+                    certificates = _parse(source.disk.read(path))
                     expiry = min(certificate.not_valid_after_utc for certificate in certificates).timestamp()
                 except (OSError, ValueError, x509.InvalidVersion):
                     expiry = 0.0

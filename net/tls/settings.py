@@ -67,7 +67,10 @@ class TlsFiles(Protocol):
     """The certificates, keys and CAs of one port of a running member (``net.tls.checked_files``)."""
 
     def reload(self, *, even_if_unchanged: bool = False) -> str:
-        """Check the files on the disk, and use them if they pass. Return the error, or ""."""
+        """Check the files on the disk, and use them if they pass. Return the error, or "".
+
+        Without a free file descriptor, return the previous result.
+        """
 
     def in_use(self) -> HasDisk:
         """Return the last files that passed. If none has, return the disk, so that loading reports why."""

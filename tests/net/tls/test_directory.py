@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import resource
 import shlex
 import shutil
 import subprocess
@@ -233,3 +234,26 @@ def test_running_member_keeps_its_last_good_files_until_a_mistake_is_repaired(me
     issue("--member n1=10.0.0.1 --renew")
     assert server.context() is not context
     assert all(expiries())
+
+
+@pytest.mark.parametrize("has_wrong_key", [False, True])
+def test_lack_of_descriptors_neither_starts_nor_ends_a_report_of_unusable_files(has_wrong_key: bool) -> None:
+    world = client_world("test")
+    config = parse(["--name=n1", "--peers=n1=10.0.0.1", "--tls-dir=certs"], {}).config
+    config = with_checked_files(world, config)
+
+    def report() -> tuple[str, list[float]]:
+        assert config.peer_tls.files is not None
+        samples = expiry_samples(world, config.client_tls, config.peer_tls)
+        return config.peer_tls.files.reload(), [sample.value for sample in samples]
+
+    if has_wrong_key:
+        MISTAKES["does not match"]()
+    expected = report()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        reported = report()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert reported == expected
