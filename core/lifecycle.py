@@ -189,8 +189,10 @@ def decide_empty(own: NodeReport, reports: Reports) -> Decision:
     return Found(tuple(_as_member(node, is_learner=False) for node in nodes))
 
 
-def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = True) -> Decision:
-    """Decide what a node with data does. ``reports`` may be incomplete."""
+def decide_restart(
+    own: NodeReport, reports: Reports, *, checks_address: bool = True, moved: MemberView | None = None
+) -> Decision:
+    """Decide what a node with data does. ``reports`` may be incomplete. ``moved`` is from ``find_move``."""
     stored = own.member(own.member_id)
     if stored is not None and stored.name not in ("", own.name):
         return Stop(
@@ -221,7 +223,40 @@ def decide_restart(own: NodeReport, reports: Reports, *, checks_address: bool = 
     # If only another node reports that this member is alone, the cluster has shrunk since this copy was made.
     if stored is None or len(own.members) == len(newest.members) == 1:
         return Restart()
+    if moved is not None:
+        return Superseded() if _is_superseded(own, nodes, reports) else Wait(_describe_move(own, moved))
     return _check_address(own, stored, nodes, reports)
+
+
+def find_move(own: NodeReport, reports: Reports, known: MemberView | None = None) -> MemberView | None:
+    """Return a node's member if it has another address now, which the node's log does not show.
+
+    ``known`` is an earlier result. It holds until a member with a leader and a newer state contradicts it.
+    Otherwise the old copy of a moved member would vote after any restart at which it reaches no such member.
+    """
+    logged = own.member(own.member_id)
+    if logged is None or not has_address(logged.peer_urls, own.url):
+        return None
+    ahead = [
+        node
+        for node in reports.values()
+        if isinstance(node, NodeReport) and node.shares_incarnation(own)
+        if node.has_leader and node.members_index > own.last_index
+    ]
+    latest = known
+    if ahead:
+        latest = max(ahead, key=lambda node: node.members_index).member(own.member_id)
+    return None if latest is None or has_address(latest.peer_urls, own.url) else latest
+
+
+def _describe_move(own: NodeReport, moved: MemberView) -> str:
+    """Return the diagnosis and the advice for a result of ``find_move``."""
+    return (
+        f"this data belongs at {', '.join(moved.peer_urls)}, not at {own.url}. If {own.name} has run there, "
+        "stop this old copy for good, because it lacks later votes and writes. Only if it never has, start "
+        f"this data there, or undo the update: 'tercetctl member update {own.member_id:x} "
+        f"--peer-urls={own.url}'"
+    )
 
 
 def _check_address(

@@ -42,7 +42,14 @@ from .membership.auto_promote import AutoPromoter
 from .membership.bootstrap import AlreadyStarted, plan_start
 from .membership.discovery import join_discovery
 from .membership.discovery_srv import discover
-from .membership.exclusion import REMOVED, SUPERSEDED, check_not_excluded, record_exclusion, superseded_error
+from .membership.exclusion import (
+    REMOVED,
+    SUPERSEDED,
+    check_not_excluded,
+    record_exclusion,
+    stored_move,
+    superseded_error,
+)
 from .membership.force_flag import check_used_flag, force_once, report_ignored_flag
 from .membership.lifecycle.running import Lifecycle
 from .membership.lifecycle.start import confirm_address, find_place, has_data, latest_members
@@ -226,8 +233,9 @@ def _record_start(world: World, config: MemberConfig, start: BootstrapResult) ->
     if config.peers and not start.entries and read_identity(world.disk, config.data_dir).stage_of(member_id):
         join = Join(member_id, Stage.LEARNER)
     has_flag = config.force_new_cluster
-    # Any exclusion that is left does not apply to this data.
-    update_identity(world.disk, config.data_dir, join=join, exclusion=None, has_used_force_flag=has_flag)
+    # ``confirm_address`` decides about a move. Any other exclusion that is left does not apply to this data.
+    move = stored_move(world, config, member_id)
+    update_identity(world.disk, config.data_dir, join=join, exclusion=move, has_used_force_flag=has_flag)
     write_peers(world.disk, config.data_dir, StoredPeers(config.name, dict(config.peers)))
     return join is not None
 

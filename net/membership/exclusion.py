@@ -6,7 +6,9 @@ start might reach no peer that knows, for example when all hosts boot together. 
 elect a leader that lacks acknowledged entries. So the member stores the diagnosis in its identity file.
 
 The copy of a running member (``core.lifecycle.is_copy``) counts as inconsistent data, because it lacks that
-member's later votes and entries.
+member's later votes and entries. So does the data at the old address of a moved member
+(``core.lifecycle.find_move``). That may still be the only copy, so its node waits instead of exiting, and the
+record ends when the data runs at the new address, or the update is undone.
 
 A record applies to one member ID. It ends when the member is replaced, which gives it a new ID, or when an
 operator makes it the only member (``net.membership.survivors``).
@@ -17,6 +19,7 @@ Diagnoses that need no peer, such as a bad checksum, are not recorded, because e
 from __future__ import annotations
 
 from tercet.core.errors import InconsistentData, Rejected
+from tercet.core.members import MemberView
 
 from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig
@@ -44,6 +47,20 @@ def record_exclusion(world: World, data_dir: str, exclusion: Exclusion) -> None:
         world.probe.log("error", message, data_dir=data_dir, error=str(error))
 
 
+def record_move(world: World, data_dir: str, moved: MemberView) -> None:
+    """Store a result of ``core.lifecycle.find_move``, as ``record_exclusion`` does."""
+    message = f"its member has moved to {', '.join(moved.peer_urls)}"
+    record_exclusion(world, data_dir, Exclusion(moved.id, Cause.INCONSISTENT_DATA, message, (moved,)))
+
+
+def stored_move(world: World, config: MemberConfig, member_id: int) -> Exclusion | None:
+    """Return what ``record_move`` has stored, if it applies to this start. Raises as ``read_identity``."""
+    if not config.peers or not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
+        return None
+    exclusion = read_identity(world.disk, config.data_dir).exclusion
+    return exclusion if exclusion and exclusion.moved and exclusion.member_id == member_id else None
+
+
 def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> None:
     """Repeat the stored diagnosis, if there is one for the member that is about to start as ``member_id``.
 
@@ -57,7 +74,7 @@ def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> No
     if exclusion is None or exclusion.member_id != member_id:
         return
     match exclusion.cause:
-        case Cause.INCONSISTENT_DATA:
+        case Cause.INCONSISTENT_DATA if exclusion.moved is None:
             raise InconsistentData(f"{exclusion.message}; an earlier start has recorded this")
         case Cause.MISSING_DATA:
             # The WAL is back if its volume was only not mounted, or if --wal-dir was wrong.

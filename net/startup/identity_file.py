@@ -29,7 +29,13 @@ class Exclusion(msgspec.Struct, frozen=True):
     member_id: int
     cause: Cause
     message: str  # of the original error
-    members: tuple[MemberView, ...] = ()  # the peers' view, if the data is missing
+    #: The peers' view: of all members if the data is missing, or of this member if it has moved.
+    members: tuple[MemberView, ...] = ()
+
+    @property
+    def moved(self) -> MemberView | None:
+        """The member at its new address, if this record excludes the data only at the old one."""
+        return self.members[0] if self.cause == Cause.INCONSISTENT_DATA and self.members else None
 
 
 class Stage(StrEnum):

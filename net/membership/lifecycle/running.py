@@ -31,6 +31,7 @@ from ...server.health_monitor import HealthMonitor
 from ...server.parts import MemberParts
 from ...world import World
 from ..bootstrap import BootstrapError
+from ..exclusion import record_move
 from ..peer_members import empty_report
 from .inquiries import QUIET_SECONDS, Inquirer, with_data
 
@@ -122,9 +123,14 @@ class Lifecycle:
                 self._replica.removal.confirm()
                 return
             # This member has started while it was cut off, so it has missed an update of its address.
-            decision = lifecycle.decide_restart(own, {url: node}, checks_address=self._checks_address)
+            moved = lifecycle.find_move(own, {url: node})
+            decision = lifecycle.decide_restart(
+                own, {url: node}, checks_address=self._checks_address, moved=moved
+            )
             is_ahead = node.has_leader and node.members_index > own.last_index
             if isinstance(decision, Wait) and is_ahead and not self._replica.leader_changes:
+                if moved is not None:
+                    record_move(self._world, self._config.data_dir, moved)
                 raise BootstrapError(f"cannot use {self._config.data_dir}: {decision.reason}")
         for url, claim in lifecycle.competing_claims(own, reports).items():
             self._replica.guard.on_claim_at(url, claim)

@@ -19,7 +19,7 @@ from tercet.core.command import HEADER, Command
 from tercet.core.incarnation import NO_INCARNATION, Claim
 from tercet.core.lifecycle import Decision, Found, NodeReport, RequestChange, Restart, Stop, TakePlace, Wait
 from tercet.core.machine import command_of
-from tercet.core.members import MemberCommand, Members, bootstrap_entries
+from tercet.core.members import MemberCommand, Members, MemberView, bootstrap_entries
 from tercet.core.raft.types import EntryKind
 from tercet.core.rpc_errors import NOT_READY, RpcError
 from tercet.core.wal import Identity
@@ -39,7 +39,15 @@ from ...storage.wal import create_and_lock
 from ...tls.listener import HANDSHAKE_SECONDS
 from ...world import World
 from ..bootstrap import BootstrapError, identity_on_disk
-from ..exclusion import REMOVED, SUPERSEDED, record_exclusion, removed_error, superseded_error
+from ..exclusion import (
+    REMOVED,
+    SUPERSEDED,
+    record_exclusion,
+    record_move,
+    removed_error,
+    stored_move,
+    superseded_error,
+)
 from ..peer_members import empty_report
 from .inquiries import Inquirer, with_data
 
@@ -147,6 +155,7 @@ async def confirm_address(
     own = msgspec.structs.replace(own, rivals=read_identity(world.disk, config.data_dir).rivals)
     node = _StartingNode(world, config, listeners, own)
     await node.decide()
+    update_identity(world.disk, config.data_dir, exclusion=None)  # a stored move no longer applies
     return lifecycle.competing_claims(own, node.reports)
 
 
@@ -293,7 +302,24 @@ class _StartingNode:
         rivals = lifecycle.find_rivals(self._own, self.reports) if checks_rivals else ()
         update_identity(self._world.disk, self.config.data_dir, rivals=rivals)
         self._own = msgspec.structs.replace(self._own, rivals=rivals)
-        return lifecycle.decide_restart(self._own, self.reports, checks_address=checks_address)
+        moved = self._find_move() if checks_address else None
+        decision = lifecycle.decide_restart(
+            self._own, self.reports, checks_address=checks_address, moved=moved
+        )
+        if moved is not None and isinstance(decision, Wait) and not rivals:
+            return Wait(
+                f"{decision.reason}. If you have undone it, but the others have no leader to confirm that, "
+                f"start once with {Safeguard.STORED_DIAGNOSIS.override}"
+            )
+        return decision
+
+    def _find_move(self) -> MemberView | None:
+        """Return the result of ``lifecycle.find_move``, and store it for later rounds and starts."""
+        record = stored_move(self._world, self.config, self._own.member_id)
+        moved = lifecycle.find_move(self._own, self.reports, record.moved if record else None)
+        if moved is not None:
+            record_move(self._world, self.config.data_dir, moved)
+        return moved
 
     async def _respond(self, inquiry: Inquiry) -> InquiryResponse | HelloReject:
         if self._has_decided or inquiry.url:

@@ -6,6 +6,7 @@ If two incarnations have accepted writes, one has to be given up, and the messag
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 
 import pytest
 import trio
@@ -511,3 +512,121 @@ async def test_node_that_has_lost_its_tls_settings(site: Deployment, remedy: str
     await site.start(newest)
     await start_empty(site, *[node for node in (a, b, c) if node is not newest])
     await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("starts_cut_off", [False, True])
+@simulated
+async def test_old_copy_of_a_moved_member_never_votes_again(site: Deployment, starts_cut_off: bool) -> None:
+    a, _, c = await site.found("abc")
+    moved = await site.move(c)
+    await run_command(site, f"tercetctl member update {c.member.member_id:x} --peer-urls={moved.url}", a)
+    await site.start(moved)
+    await site.converge()
+    site.detach_checkers()  # they expect one process for each ID
+    with site.world.cut(c.host) if starts_cut_off else nullcontext():
+        await site.start(c)
+        await trio.sleep(3)
+    await site.expect(c, "this data belongs at http://c2:2380")
+    with site.world.cut(c.host):
+        for _ in range(2):
+            await site.start(c)
+            await trio.sleep(5)
+            assert not c.is_running
+    await site.expect(c, "If c has run there, stop this old copy for good")
+    await site.stop(c)
+    await site.converge_without_loss()
+
+
+@pytest.mark.parametrize("remedy", ["start this data there", "undo the update", "start once with"])
+@simulated
+async def test_node_that_stays_at_its_address_after_an_update(site: Deployment, remedy: str) -> None:
+    a, b, c = await site.found("abc")
+    await site.stop(c)
+    await site.next_write()
+    await run_command(site, f"tercetctl member update {c.member.member_id:x} --peer-urls=http://c2:2380", a)
+    await site.start(c)
+    await site.expect(c, remedy)
+    if remedy == "start this data there":
+        c = await site.move(c)
+        await site.start(c)
+    elif remedy == "undo the update":
+        await run_command(site, quoted_command(site, c), through=a)
+    else:
+        await site.stop(c)
+        await run_command(site, quoted_command(site, c), through=a)
+        await site.stop(b)
+        await trio.sleep(5)
+        variable, value = re.findall(r"once with (\w+)=([\w-]+)", site.messages(c))[0]
+        site.world._sim.environment[variable] = value
+        await site.start(c)
+        await site.next_write()
+        del site.world._sim.environment[variable]
+        await site.start(b)
+    await site.converge_without_loss()
+    with site.world.cut(c.host):  # the diagnosis has ended
+        await site.start(c)
+        await site.until(lambda: c.is_running, 5)
+
+
+@pytest.mark.parametrize("remedy", ["replace", "remove"])
+@simulated
+async def test_join_that_the_short_list_of_a_lost_voter_blocks(site: Deployment, remedy: str) -> None:
+    a, b, c = await site.found("abc")
+    del c.peers["b"]
+    await site.start(c)
+    await site.converge()
+    lost_id = c.member.member_id
+    await site.wipe(c)
+    (d,) = site.add("d")
+    await site.start(a, b, d, update=True)
+    await site.expect(d, "on c, and restart; replace or remove a voter that cannot return", 30)
+    if remedy == "replace":
+        site.nodes["c"] = site.new_host("c")
+        await site.start(site.nodes["c"])
+    else:
+        await trio.sleep(8)  # a removal needs connections that have lasted
+        await run_command(site, f"tercetctl member remove {lost_id:x}", through=a)
+        del site.nodes["c"]
+    await site.converge_without_loss()
+
+
+async def use_etcd_flags(site: Deployment, node: Node, listed: list[Node], state: str = "existing") -> None:
+    """Start or restart a node with ``--initial-cluster`` instead of ``peers``."""
+    node.peers = None
+    node.flags = {
+        "initial_cluster": ",".join(f"{other.name}={other.url}" for other in listed),
+        "initial_cluster_state": state,
+        "initial_advertise_peer_urls": node.url,
+        "listen_peer_urls": "http://0.0.0.0:2380",
+        "listen_client_urls": "http://0.0.0.0:2379",
+        "advertise_client_urls": f"http://{node.host}:2379",
+    }
+    await site.start(node)
+
+
+@pytest.mark.parametrize(
+    "remedy", ["etcdctl member add", "remove it from the list", "etcdctl member update", "List all members"]
+)
+@simulated
+async def test_etcd_flags_that_contradict_the_membership(site: Deployment, remedy: str) -> None:
+    a, b, c = await site.found("abc")
+    if remedy == "List all members":
+        await use_etcd_flags(site, a, [a], state="new")
+    elif remedy == "etcdctl member update":
+        a = await site.move(a)
+        await use_etcd_flags(site, a, [a, b, c])
+    else:
+        d = site.new_host("d")
+        await use_etcd_flags(site, a, [a, b, c, d])
+    await site.expect(a, remedy, 20)
+    if remedy.startswith("etcdctl"):
+        await trio.sleep(8)  # an addition needs connections that have lasted
+        arguments = re.findall("'etcdctl ([^']*)'", site.messages(a))[-1]
+        await run_command(site, f"tercetctl {arguments}", through=b)
+    if remedy == "etcdctl member add":
+        site.nodes["d"] = d
+        await use_etcd_flags(site, d, [a, b, c, d])
+        await site.converge()
+    await use_etcd_flags(site, a, list(site.nodes.values()))
+    await site.converge_without_loss()
+    assert remedy not in site.messages(a, since=a.started_at)
