@@ -10,6 +10,7 @@ from tercet.core.rpc_errors import Status
 from ..world import Interrupted, Probe
 from .definition import Definition
 from .errors import Failure, unexpected_failure
+from .jobs.methods import is_built_in
 from .transaction import Outcome, Transaction
 
 #: Work for ``World.user_code``.
@@ -27,7 +28,13 @@ class _ErrorLine(NamedTuple):
 
 def unknown_method(definition: Definition, method: str) -> Failure:
     """Return the failure of a call whose method the class does not have."""
-    names = ", ".join(definition.methods)
+    field = method.partition(".")[0]
+    if is_built_in(method) and field not in definition.job_tables:
+        tables = ", ".join(definition.job_tables) or "none"
+        return Failure(
+            Status.NOT_FOUND, f"{definition.name} has no job table {field[:100]!r}; available: {tables}"
+        )
+    names = ", ".join(name for name in definition.methods if not is_built_in(name))
     text = f"{definition.name} has no command or query {method[:100]!r}; available: {names}"
     return Failure(Status.NOT_FOUND, text)
 

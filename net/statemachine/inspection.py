@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, NamedTuple, TypeAlias, get_origin
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias, cast, get_args, get_origin
 
 import msgspec
 
@@ -22,6 +23,8 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .conversion import split_stamp
+from .jobs.rows import JobState, JobStatus, field_of, part_name
+from .jobs.stored import INCONSISTENT_ROWS, StoredJobs, stored_job_tables
 from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_event_number, stored_time
 from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
@@ -45,7 +48,7 @@ _KeyRange: TypeAlias = tuple[bytes, bytes | None]  # the start and the stop of a
 
 
 class _PageElement(NamedTuple):
-    """A field, an item, a timer or an event in a listing."""
+    """A field, an item, a job, a timer or an event in a listing."""
 
     token: str  # a request with this page token continues after this element
     message: Any  # its protobuf description
@@ -105,19 +108,22 @@ def _group_names_of(machine: str, schema: Schema) -> list[str]:
 
 
 def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectResponse]:
-    """Return the response to an ``Inspect`` request: one page of fields, items, timers or events.
+    """Return the response to an ``Inspect`` request: one page of fields, items, jobs, timers or events.
 
     This is a generator that yields to let the event loop run. ``groups`` must not change meanwhile.
 
     Raises:
         RpcRejected: NOT_FOUND for an unknown state machine or field, INVALID_ARGUMENT, or the error of
-            an unfinished import, renaming or deletion.
+            an unfinished import, renaming or deletion. DATA_LOSS if the rows of a job table contradict each
+            other.
     """
     machine = request.machine
     schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
     timers = groups.get(machine + TIMERS, _NO_ROWS)
     events = groups.get(machine + EVENTS, _NO_ROWS)
-    fields = sorted(name for name in schema.stored if is_field(name))
+    names = {field_of(name) for name in schema.stored if is_field(name)}
+    # An imported schema may have only some parts of a job table.
+    fields = sorted(name for name in names if _stored_name(schema, name) in schema.stored)
     _check_request(request, fields)
     key_range = _prefix_range(schema, request) if request.prefix else (b"", None)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
@@ -132,6 +138,10 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     elif request.part == request.EVENTS:
         elements = _event_elements(events, request.after)
         response.next = yield from _fill_page(response.events, elements, limit)
+    elif request.part == request.JOBS:
+        response.fields.append(_describe_field(groups, machine, schema, request.field))
+        elements = _job_elements(groups, schema, request, key_range)
+        response.next = yield from _fill_page(response.jobs, elements, limit)
     elif request.field:
         response.next = yield from _add_requested_field(response, groups, schema, request, key_range, limit)
     else:
@@ -139,6 +149,12 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         elements = _field_elements(groups, machine, schema, fields, request.after)
         response.next = yield from _fill_page(response.fields, elements, limit)
     return response
+
+
+def _stored_name(schema: Schema, field: str) -> str:
+    """Return the name under which the values of a field are stored. For a job table, it is that of a part."""
+    values = part_name(field, "values")
+    return values if values in schema.stored and field not in schema.fields else field
 
 
 def _add_requested_field(
@@ -154,23 +170,25 @@ def _add_requested_field(
     Yield to let the event loop run. Return the token of the next page; "" if there is none.
     """
     machine = request.machine
-    is_table = schema.stored[request.field].shape.kind == TABLE
+    stored_name = _stored_name(schema, request.field)
+    is_table = schema.stored[stored_name].shape.kind == TABLE
     if not is_table:
         # The response is a page of the list of fields, restricted to this one.
         elements = _field_elements(groups, machine, schema, [request.field], request.after)
         return (yield from _fill_page(response.fields, elements, limit))
     # Each response describes the table, and has one page of its items.
     response.fields.append(_describe_field(groups, machine, schema, request.field))
-    table_group, _ = locate_values(machine, schema, request.field)
+    table_group, _ = locate_values(machine, schema, stored_name)
     elements = _item_elements(groups.get(table_group, _NO_ROWS), key_range, request.after)
     return (yield from _fill_page(response.items, elements, limit))
 
 
 def _prefix_range(schema: Schema, request: rpc.InspectRequest) -> _KeyRange:
     """Return the row keys that ``request.prefix`` selects. Raises ``RpcRejected`` if it fits no key."""
-    if not request.field or schema.stored[request.field].shape.kind != TABLE:
+    stored_name = _stored_name(schema, request.field)
+    if not request.field or schema.stored[stored_name].shape.kind != TABLE:
         raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix needs a field that is a table")
-    shape = schema.stored[request.field].shape.parts["key"]
+    shape = schema.stored[stored_name].shape.parts["key"]
     prefix = request.prefix[:_PREFIX_CHARACTERS_MAX]
     try:
         kind = key_type_of(shape)
@@ -195,14 +213,21 @@ def _parse_key(text: str, kind: Any) -> Any:
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
     """Raise ``RpcRejected`` unless a request asks for something that exists.
 
-    ``request.part`` must be FIELDS, TIMERS or EVENTS. Only with FIELDS may the request also name a single
-    field, which must be among the stored ``fields``.
+    With FIELDS it may name one of the stored ``fields``, and with JOBS it must.
     """
     is_valid_part = request.part in request.Part.values()
-    has_conflicting_field = request.field and request.part != request.FIELDS
+    has_conflicting_field = request.field and request.part in (request.TIMERS, request.EVENTS)
     if not is_valid_part or has_conflicting_field:
-        raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, TIMERS or EVENTS")
-    if request.field and request.field not in fields:
+        raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, JOBS, TIMERS or EVENTS")
+    if request.job_state:
+        if request.job_state not in get_args(JobState):
+            states = ", ".join(get_args(JobState))
+            text = f"unknown job state {request.job_state[:100]!r}; available: {states}"
+            raise RpcRejected(Status.INVALID_ARGUMENT, text)
+        if request.part != request.JOBS or request.prefix:
+            raise RpcRejected(Status.INVALID_ARGUMENT, "a state selects only jobs, and only without a prefix")
+    needs_field = request.field or request.part == request.JOBS
+    if needs_field and request.field not in fields:
         available = ", ".join(fields) or "none"
         text = f"{request.machine} has no field {request.field[:100]!r}; available: {available}"
         raise RpcRejected(Status.NOT_FOUND, text)
@@ -264,13 +289,27 @@ def _field_elements(
 
 def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
     """Describe a table by its number of items, and an ordinary field by a preview of its value."""
-    group, row_key = locate_values(machine, schema, name)
+    stored_name = _stored_name(schema, name)
+    group, row_key = locate_values(machine, schema, stored_name)
     rows = groups.get(group, _NO_ROWS)
-    is_hidden = name not in schema.fields
+    is_hidden = stored_name not in schema.fields
     if row_key is None:  # a table has the whole group, and not a single row
-        return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
+        field = rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
+        if stored_name != name and not is_hidden:
+            with suppress(*INCONSISTENT_ROWS):  # its values and the other fields are still readable
+                field.job_table.CopyFrom(_describe_job_table(stored_job_tables(groups, machine)[name]))
+        return field
     value, is_cut = _preview_row(rows.get(row_key, b""))
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
+
+
+def _describe_job_table(table: StoredJobs) -> rpc.InspectedJobTable:
+    return rpc.InspectedJobTable(
+        workers=len(table.workers),
+        slots=table.slots(),
+        unserved_labels=table.unserved_labels(),
+        **table.counts(),
+    )
 
 
 def _preview_row(row: bytes) -> tuple[str, bool]:
@@ -294,7 +333,7 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
         position = rewrite_position(groups, machine, name)
         # Commands may have deleted rows that the rewrite has visited, so ``visited`` can exceed the total.
         yield rpc.InspectedRewrite(
-            name=name,
+            name=field_of(name),
             visited=min(position.visited, total),
             total=total,
             failed=position.failed,
@@ -310,10 +349,7 @@ def _item_elements(rows: Group, key_range: _KeyRange, page_token: str) -> _Eleme
     Args:
         page_token: The row key of the last item of the previous page, in hexadecimal digits.
     """
-    try:
-        last_key = bytes.fromhex(page_token)
-    except ValueError:
-        raise _invalid_token(page_token) from None
+    last_key = _parse_hex_token(page_token)
     pace = Pace()
     start, stop = key_range
     for row_key, row in rows.scan(max(start, last_key + b"\0"), stop):  # the smallest key above ``last_key``
@@ -323,12 +359,68 @@ def _item_elements(rows: Group, key_range: _KeyRange, page_token: str) -> _Eleme
             yield _PAUSE
 
 
+def _parse_hex_token(token: str) -> bytes:
+    try:
+        return bytes.fromhex(token)
+    except ValueError:
+        raise _invalid_token(token) from None
+
+
 def _describe_item(row_key: bytes, row: bytes) -> rpc.InspectedItem:
     """Describe an item of a table by previews of its key and its value."""
     key_as_msgpack = encode(decode_key(row_key))  # row keys have an encoding that ``preview`` cannot read
     key, is_key_cut = preview(key_as_msgpack)
     value, is_value_cut = _preview_row(row)
     return rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
+
+
+def _job_elements(
+    groups: _Groups, schema: Schema, request: rpc.InspectRequest, key_range: _KeyRange
+) -> _Elements:
+    """Yield the jobs that a request selects. A page token is a row key, or with a state a job's position."""
+    name = f"{request.machine}.{request.field}"
+    tables = stored_job_tables(groups, request.machine)
+    if request.field not in tables:
+        available = ", ".join(tables) or "none"
+        raise RpcRejected(Status.INVALID_ARGUMENT, f"{name} is not a job table; available: {available}")
+    table = tables[request.field]
+    group, _ = locate_values(request.machine, schema, part_name(request.field, "values"))
+    values = groups.get(group, _NO_ROWS)
+    after = _parse_hex_token(request.after)
+    if request.job_state:
+        keys = table.keys_in(cast(JobState, request.job_state), after)
+    else:
+        start, stop = key_range
+        keys = (decode_key(row_key) for row_key, _ in values.scan(max(start, after + b"\0"), stop))
+    time = stored_time(groups)
+    pace = Pace()
+    try:
+        for key in keys:
+            row_key = table.row_key("values", key)
+            row = values[row_key]
+            position = table.position(key) if request.job_state else row_key
+            yield _PageElement(
+                position.hex(), _describe_job(_describe_item(row_key, row), table.status(key, time))
+            )
+            if pace.add(size=len(row)):
+                yield _PAUSE
+    except INCONSISTENT_ROWS:
+        text = f"the rows of {name} contradict each other: import an unmodified export"
+        raise RpcRejected(Status.DATA_LOSS, text) from None
+
+
+def _describe_job(item: rpc.InspectedItem, status: JobStatus) -> rpc.InspectedJob:
+    return rpc.InspectedJob(
+        item=item,
+        state=status.state,
+        since_unix_ms=round(min(status.since * 1000, _DUE_UNIX_MS_MAX)),
+        attempts=status.attempts,
+        node=status.node,
+        error=status.error,
+        priority=status.priority,
+        group=status.group,
+        label=status.label,
+    )
 
 
 def _timer_elements(rows: Group, shift: float, page_token: str, count: int) -> _Elements:

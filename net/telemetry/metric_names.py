@@ -217,6 +217,12 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_machine_suspended_timers": _gauge("Timers that have failed and wait for an operator."),
     "tercet_machine_unavailable": _gauge("1 while no voter can run the calls of the named state machine."),
     "tercet_machine_unreadable": _gauge("1 while this member's class cannot read the named state machine."),
+    "tercet_jobs": _gauge("Jobs of the named job table, by state."),
+    "tercet_job_workers": _gauge("Workers of the named job table."),
+    "tercet_job_slots": _gauge("Slots of the workers of the named job table, busy or free."),
+    "tercet_job_unserved_labels": _gauge("Labels of ready jobs that no worker can take."),
+    "tercet_job_oldest_ready_seconds": _gauge("The longest time for which a job has been ready, or 0."),
+    "tercet_job_oldest_running_seconds": _gauge("The age of the oldest running attempt, or 0."),
     "process_start_time_seconds": _gauge("Process start time in Unix seconds."),
 }
 

@@ -177,6 +177,55 @@ groups:
             Their commands kept failing, and do not run again by themselves. `tercetctl machine timers` shows the
             errors. Deploy a fix and run `tercetctl machine retry-timer`, or run `tercetctl machine cancel-timer`.
 
+      - alert: TercetJobsFailed
+        # The alerts on jobs use only the leader, because a disconnected member still reports jobs that have finished.
+        expr: >-
+          max by (job, machine, table) (tercet_jobs{job="tercet", state="failed"}
+          and on (job, instance) etcd_server_is_leader == 1) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.machine }}.{{ $labels.table }} has {{ $value }} failed jobs."
+          description: >-
+            They do not run again by themselves. `tercetctl machine jobs NAME FIELD --state failed` shows the errors.
+            Fix the cause and run `tercetctl machine retry-job`, or run `tercetctl machine delete-job`.
+
+      - alert: TercetJobsWithoutWorker
+        expr: >-
+          max by (job, machine, table) (tercet_job_unserved_labels{job="tercet"}
+          and on (job, instance) etcd_server_is_leader == 1) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "No worker can take some ready jobs of {{ $labels.machine }}.{{ $labels.table }}."
+          description: >-
+            `tercetctl machine show NAME` lists their labels. Start a worker with those labels and the active class.
+            A worker cannot start while the database is full.
+
+      - alert: TercetJobWaitsLong
+        expr: >-
+          max by (job, machine, table) (tercet_job_oldest_ready_seconds{job="tercet"}
+          and on (job, instance) etcd_server_is_leader == 1) > 3600
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A job of {{ $labels.machine }}.{{ $labels.table }} has waited for {{ $value | humanizeDuration }}."
+          description: >-
+            `tercetctl machine jobs NAME FIELD --state ready` lists the waiting jobs. If all slots are busy, add workers.
+            Otherwise check the job's label, and whether its group is paused or waits for a retry.
+
+      - alert: TercetJobRunsLong
+        expr: >-
+          max by (job, machine, table) (tercet_job_oldest_running_seconds{job="tercet"}
+          and on (job, instance) etcd_server_is_leader == 1) > 3600
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A job of {{ $labels.machine }}.{{ $labels.table }} has run for {{ $value | humanizeDuration }}."
+          description: >-
+            Its task may hang. `tercetctl machine jobs NAME FIELD --state running` shows the node. Restart that worker
+            or delete the job, and give the task a timeout. Raise this threshold if such a duration is normal.
+
       - alert: TercetBackupMissing
         expr: >-
           time() - max by (job) (tercet_backup_last_success_timestamp_seconds{job="tercet-backup"}) > 3 * 3600

@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def test_guide_commands_work_on_a_member_without_the_class(cluster: Cluster) -> None:
-    examples = re.findall(r"^\$ tercetctl (.*)\n((?:[^$`].*\n)+)", GUIDE, re.MULTILINE)
+    examples = re.findall(r"^\$ tercetctl (.* shop.*)\n((?:[^$`].*\n)+)", GUIDE, re.MULTILINE)
     assert len(examples) == 5
     dates = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
     for line, expected in examples:

@@ -28,6 +28,8 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 
+from tests.support.e2e.mail_jobs import add_job_in_each_state
+from tests.support.e2e.mail_machine import MAIL_FLAGS
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.e2e.systemd_units import run_backup
@@ -65,7 +67,7 @@ class Prometheus:
         settings = re.sub(r"targets: \[\"127.*\]", f"targets: {targets}", settings, count=1)
         (directory / "prometheus.yml").write_text(settings.replace("localhost:9100", exporter))
         rules = re.sub(r"\n +for: \w+", "", (SHIPPED / "alerts.yml").read_text())
-        (directory / "alerts.yml").write_text(rules)
+        (directory / "alerts.yml").write_text(rules.replace(") > 3600", ") > 1"))  # the ages of jobs
         self.address = f"http://{HOST}:{free_ports(1)[0]}"
         with open(directory / "log", "wb") as log:
             self.process = subprocess.Popen(
@@ -127,7 +129,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, stuck: Path) -> Iterator[C
     flags = ["--quota-backend-bytes", str(QUOTA_BYTES), *FLAGS, f"--peer-trusted-ca-file={directory}/ca.crt"]
     flags += [f"--peer-cert-file={directory}/peer.crt", f"--peer-key-file={directory}/peer.key"]
     (directory / "failing.py").write_text(FAILING)
-    flags += ["--machine", f"{directory}/failing.py:Failing"]
+    flags += ["--machine", f"{directory}/failing.py:Failing", *MAIL_FLAGS]
     made = Cluster(directory, 3, flags=flags, peer_scheme="https")
     made.members[2].program = [
         "env",
@@ -225,6 +227,9 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     wait_until("the count is scraped", lambda: prometheus.query("tercet_backup_snapshots == 48"))
     (prometheus.backups / "snapshots.prom").write_text("tercet_backup_snapshots 23\n")
     expect("TercetBackupHistoryShrinks")
+
+    add_job_in_each_state(cluster.members[0])
+    expect("TercetJobsFailed", "TercetJobsWithoutWorker", "TercetJobWaitsLong", "TercetJobRunsLong")
 
     call = {"machine": "failing", "method": "run", "arguments": "[2]"}
     wait_until("a timer is set", lambda: cluster.members[0].http("/v3/machine/call", call))

@@ -797,6 +797,8 @@ class InspectRequest(_message.Message):
         """earliest first"""
         EVENTS: InspectRequest._Part.ValueType  # 2
         """newest first"""
+        JOBS: InspectRequest._Part.ValueType  # 3
+        """of the job table in `field`"""
 
     class Part(_Part, metaclass=_PartEnumTypeWrapper): ...
     FIELDS: InspectRequest.Part.ValueType  # 0
@@ -805,6 +807,8 @@ class InspectRequest(_message.Message):
     """earliest first"""
     EVENTS: InspectRequest.Part.ValueType  # 2
     """newest first"""
+    JOBS: InspectRequest.Part.ValueType  # 3
+    """of the job table in `field`"""
 
     MACHINE_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
@@ -812,6 +816,7 @@ class InspectRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
+    JOB_STATE_FIELD_NUMBER: _builtins.int
     machine: _builtins.str
     part: Global___InspectRequest.Part.ValueType
     field: _builtins.str
@@ -822,6 +827,8 @@ class InspectRequest(_message.Message):
     """InspectResponse.next of the previous page; empty: the first page"""
     prefix: _builtins.str
     """with a table: a whole key, or the first parts of a tuple key, as JSON; empty: all items"""
+    job_state: _builtins.str
+    """With JOBS and no prefix: "scheduled", "ready", "running" or "failed"; empty: all jobs, in key order."""
     def __init__(
         self,
         *,
@@ -831,10 +838,11 @@ class InspectRequest(_message.Message):
         limit: _builtins.int = ...,
         after: _builtins.str = ...,
         prefix: _builtins.str = ...,
+        job_state: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "field", b"field", "limit", b"limit", "machine", b"machine", "part", b"part", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "field", b"field", "job_state", b"job_state", "limit", b"limit", "machine", b"machine", "part", b"part", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -855,6 +863,7 @@ class InspectResponse(_message.Message):
     TIMERS_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
     SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
     REWRITES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
@@ -878,6 +887,8 @@ class InspectResponse(_message.Message):
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedEvent]: ...
     @_builtins.property
+    def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedJob]: ...
+    @_builtins.property
     def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedSubscription]:
         """by name; only for FIELDS without a field"""
 
@@ -899,12 +910,13 @@ class InspectResponse(_message.Message):
         timers: _abc.Iterable[Global___InspectedTimer] | None = ...,
         events: _abc.Iterable[Global___InspectedEvent] | None = ...,
         next: _builtins.str = ...,
+        jobs: _abc.Iterable[Global___InspectedJob] | None = ...,
         subscriptions: _abc.Iterable[Global___InspectedSubscription] | None = ...,
         rewrites: _abc.Iterable[Global___InspectedRewrite] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "next", b"next", "rewrites", b"rewrites", "rows", b"rows", "size", b"size", "subscriptions", b"subscriptions", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_count", b"event_count", "events", b"events", "fields", b"fields", "header", b"header", "items", b"items", "jobs", b"jobs", "next", b"next", "rewrites", b"rewrites", "rows", b"rows", "size", b"size", "subscriptions", b"subscriptions", "timer_count", b"timer_count", "timers", b"timers", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -957,6 +969,7 @@ class InspectedField(_message.Message):
     IS_TABLE_FIELD_NUMBER: _builtins.int
     ITEM_COUNT_FIELD_NUMBER: _builtins.int
     IS_HIDDEN_FIELD_NUMBER: _builtins.int
+    JOB_TABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.str
     """JSON; empty for a table"""
@@ -966,6 +979,10 @@ class InspectedField(_message.Message):
     item_count: _builtins.int
     is_hidden: _builtins.bool
     """it is kept, but the active class does not have it"""
+    @_builtins.property
+    def job_table(self) -> Global___InspectedJobTable:
+        """only for a job table of the active class; its items are the jobs' values"""
+
     def __init__(
         self,
         *,
@@ -975,14 +992,105 @@ class InspectedField(_message.Message):
         is_table: _builtins.bool = ...,
         item_count: _builtins.int = ...,
         is_hidden: _builtins.bool = ...,
+        job_table: Global___InspectedJobTable | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["job_table", b"job_table"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_hidden", b"is_hidden", "is_table", b"is_table", "item_count", b"item_count", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "is_hidden", b"is_hidden", "is_table", b"is_table", "item_count", b"item_count", "job_table", b"job_table", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectedField: _TypeAlias = InspectedField  # noqa: Y015
+
+@_typing.final
+class InspectedJobTable(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCHEDULED_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    UNSERVED_LABELS_FIELD_NUMBER: _builtins.int
+    scheduled: _builtins.int
+    """The number of jobs in each state."""
+    ready: _builtins.int
+    running: _builtins.int
+    failed: _builtins.int
+    workers: _builtins.int
+    slots: _builtins.int
+    """of all workers, busy or free"""
+    @_builtins.property
+    def unserved_labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of ready jobs that no worker can take; "": jobs without a label"""
+
+    def __init__(
+        self,
+        *,
+        scheduled: _builtins.int = ...,
+        ready: _builtins.int = ...,
+        running: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        workers: _builtins.int = ...,
+        slots: _builtins.int = ...,
+        unserved_labels: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "ready", b"ready", "running", b"running", "scheduled", b"scheduled", "slots", b"slots", "unserved_labels", b"unserved_labels", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedJobTable: _TypeAlias = InspectedJobTable  # noqa: Y015
+
+@_typing.final
+class InspectedJob(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEM_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    since_unix_ms: _builtins.int
+    """when it entered the state; for a scheduled job, when it is due"""
+    attempts: _builtins.int
+    """including a running one"""
+    node: _builtins.str
+    """of the running attempt, or else of the last failed one"""
+    error: _builtins.str
+    """of the last failure"""
+    priority: _builtins.int
+    group: _builtins.str
+    label: _builtins.str
+    @_builtins.property
+    def item(self) -> Global___InspectedItem: ...
+    def __init__(
+        self,
+        *,
+        item: Global___InspectedItem | None = ...,
+        state: _builtins.str = ...,
+        since_unix_ms: _builtins.int = ...,
+        attempts: _builtins.int = ...,
+        node: _builtins.str = ...,
+        error: _builtins.str = ...,
+        priority: _builtins.int = ...,
+        group: _builtins.str = ...,
+        label: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["item", b"item"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "error", b"error", "group", b"group", "item", b"item", "label", b"label", "node", b"node", "priority", b"priority", "since_unix_ms", b"since_unix_ms", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedJob: _TypeAlias = InspectedJob  # noqa: Y015
 
 @_typing.final
 class InspectedItem(_message.Message):

@@ -35,6 +35,7 @@ from ...statemachine.operations import stored_operations
 from ...statemachine.schema import Schema, stored_schemas
 from ...world import World
 from ..parts import MemberParts
+from .job_monitor import UnservedJobs
 
 _METHOD: Final = "machines"
 #: Seconds between polls, normally and while a call or the time is waiting for one.
@@ -125,6 +126,7 @@ class Rollout:
             str, str
         ] = {}  # by state machine: why an announced class cannot read it
         self._logged_reasons: dict[str, str] = {}  # by state machine: the last ``why_unreadable``
+        self._unserved_jobs = UnservedJobs(world.probe)
         self._waker = Waker()
         parts.peer_calls.register(_METHOD, self._announce)
 
@@ -307,6 +309,7 @@ class Rollout:
             if replica.is_leader and replica.term == term:
                 self._has_polled = True
                 self._decide(is_complete=True)
+                self._unserved_jobs.check(replica.machine.custom.groups, self._world.clock.monotonic())
                 await self._pause_between_polls(term)
 
     async def _poll_all(self, term: int) -> None:

@@ -174,6 +174,11 @@ def part_name(field: str, part: str) -> str:
     return f"{field}:{part}"
 
 
+def field_of(name: str) -> str:
+    """Return the job table whose values a stored table holds or indexes, and any other name unchanged."""
+    return name.partition(":")[0]
+
+
 class _Part(Generic[K, V]):
     """Opens a part on its first access. Later accesses find the table in the instance."""
 

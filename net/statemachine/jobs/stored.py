@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import islice
+from itertools import groupby, islice
 from math import isfinite
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +20,10 @@ from ..table import ItemCodec
 from ..table_keys import decode_key, key_type_of
 from .rows import GroupRow, Header, JobRow, JobRows, JobState, WorkerRow, part_name, part_types
 
+#: What reading a job table may raise if an import has stored rows that contradict each other.
+INCONSISTENT_ROWS: Final = (LookupError, TypeError, ValueError, OverflowError)
+
+_NUMBER_BYTES: Final = 8
 _NO_ROWS: Final = Group()
 _PART_OF_GROUP: Final = re.compile(r"\.[^:]+:(\w+)(?:~\d+)?")
 #: ``unserved_labels`` looks at this many different labels.
@@ -69,8 +74,8 @@ def stored_job_tables(groups: Rows, machine: str) -> dict[str, StoredJobs]:
 class StoredJobs(JobRows[Any]):
     """A job table for reading, until ``groups`` changes. The cost of no method depends on the backlog.
 
-    Keys are plain data. Do not read ``values``, which may need the conversions of the class. If an import has
-    stored rows that contradict each other, a method may raise ``KeyError`` or ``TypeError``.
+    Keys are plain data. Do not read ``values``, which may need the conversions of the class. Any method may
+    raise one of ``INCONSISTENT_ROWS``.
     """
 
     def __init__(self, groups: Rows, layout: _Layout) -> None:
@@ -79,18 +84,50 @@ class StoredJobs(JobRows[Any]):
         self._groups = groups
         self._layout = layout
 
-    def keys_in(self, state: JobState) -> Iterator[Any]:
-        """Yield the keys of the jobs in a state, in the order of its index."""
+    def keys_in(self, state: JobState, after: bytes = b"") -> Iterator[Any]:
+        """Yield the keys of the jobs in a state, in the order of its index.
+
+        Args:
+            after: The ``position`` that a job had in this state. It need not exist any longer.
+        """
         if state == "scheduled":
-            yield from self.scheduled.values()
+            yield from (self.scheduled[key] for key in self._index_keys("scheduled", after + b"\0"))
         elif state == "ready":
-            for page in self.ready.values():
-                yield from (page[number] for number in sorted(page))
+            for page_key in self._index_keys("ready", after[:-_NUMBER_BYTES]):
+                page = self.ready[page_key]
+                yield from (page[number] for number in sorted(page) if self.position(page[number]) > after)
         elif state == "running":
-            for worker_id in self.workers:
-                yield from self._running_keys(worker_id)
+            attempts = self._index_keys("attempts", after + b"\0")
+            for worker_id, of_worker in groupby(attempts, itemgetter(0)):
+                cancelled = set(self.workers[worker_id].cancelled)
+                for _, token in of_worker:
+                    if token not in cancelled:
+                        yield self.attempts[worker_id, token][0]
         else:
-            yield from self.failed
+            yield from self._index_keys("failed", after + b"\0")
+
+    def _index_keys(self, part: str, start: bytes) -> Iterator[Any]:
+        rows = self._groups.get(self._layout.codecs[part].group, _NO_ROWS)
+        return (decode_key(row_key) for row_key, _ in rows.scan(start))
+
+    def position(self, key: Any) -> bytes:
+        """Return bytes that sort as the jobs of one state do in ``keys_in``."""
+        job = self.jobs[key]
+        if job.state == "scheduled":
+            return self.row_key("scheduled", job.schedule_key)
+        if job.state == "ready":
+            return self.row_key("ready", job.page_key) + job.number.to_bytes(_NUMBER_BYTES)
+        if job.state == "running":
+            return self.row_key("attempts", job.attempt)
+        return self.row_key("failed", key)
+
+    def row_key(self, part: str, key: Any) -> bytes:
+        """Return the stored form of a key of a part."""
+        return self._layout.codecs[part].key.encode_for_lookup(key)
+
+    def slots(self) -> int:
+        """Return the slots of all workers, busy or free."""
+        return sum(worker.slots for worker in self.workers.values())
 
     def _running_keys(self, worker_id: int) -> Iterator[Any]:
         cancelled = set(self.workers[worker_id].cancelled)

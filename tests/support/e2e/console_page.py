@@ -22,7 +22,7 @@ def encoded(text: str | bytes) -> str:
     return base64.b64encode(text.encode() if isinstance(text, str) else text).decode()
 
 
-def call(member: Member, method: str, **fields: Any) -> Any:
+def call(member: Member, method: str, /, **fields: Any) -> Any:
     """Call a method of the gateway, which must succeed."""
     response = member.http(f"/v3/{method}", fields)
     assert response is not None, method

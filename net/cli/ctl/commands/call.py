@@ -23,7 +23,7 @@ def call(context: Context) -> None:
     context.require(
         bool(dot and name and method), "call needs MACHINE.METHOD; without arguments it lists them"
     )
-    arguments = json.dumps([_argument(word) for word in context.arguments[1:]])
+    arguments = json.dumps([parse_argument(word) for word in context.arguments[1:]])
     request = rpc.CallRequest(machine=name, method=method, arguments=arguments)
     result = call_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
     if context.text("write-out") == "simple":
@@ -39,7 +39,7 @@ def _plain_text(result_json: str) -> str:
     return value if isinstance(value, str) else result_json
 
 
-def _argument(word: str) -> Any:
+def parse_argument(word: str) -> Any:
     """Parse an argument as JSON, falling back to plain text."""
     try:
         return json.loads(word)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -14,6 +15,7 @@ from ..blocking_client import call_once
 from ..context import Context
 from ..output import write, write_error
 from ..printers.printer import unsupported
+from .call import parse_argument
 
 
 def show(context: Context) -> None:
@@ -79,16 +81,20 @@ def _overview_document(response: rpc.InspectResponse) -> dict[str, Any]:
 
 def _show_table(context: Context, name: str, response: rpc.InspectResponse) -> None:
     """Print one page of the items of the table ``name``."""
-    items = [
-        {"key": json.loads(item.key), "value": json.loads(item.value), "is_cut": item.is_cut}
-        for item in response.items
-    ]
+    items = [_item_document(item) for item in response.items]
     item_count = sum(field.item_count for field in response.fields)
     document = {"name": name, "item_count": item_count, "items": items}
     _print_page(context, response, document, [f"{item.key}: {item.value}" for item in response.items])
 
 
+def _item_document(item: rpc.InspectedItem) -> dict[str, Any]:
+    return {"key": json.loads(item.key), "value": json.loads(item.value), "is_cut": item.is_cut}
+
+
 def _field_line(field: rpc.InspectedField) -> str:
+    if field.HasField("job_table"):
+        counts = ", ".join(f"{name}: {count}" for name, count in _job_counts(field.job_table).items())
+        return "\n    ".join([f"  {field.name} = job table ({counts})", *_job_warnings(field.job_table)])
     note = "  (kept; the active class does not have it)" if field.is_hidden else ""
     return f"  {field.name} = {field.value or f'table (items: {field.item_count})'}{note}"
 
@@ -99,9 +105,102 @@ def _rewrite_line(rewrite: rpc.InspectedRewrite) -> str:
 
 
 def _field_document(field: rpc.InspectedField) -> dict[str, Any]:
+    if field.HasField("job_table"):
+        table = {**_job_counts(field.job_table), "unserved_labels": list(field.job_table.unserved_labels)}
+        return {"name": field.name, "item_count": field.item_count, "job_table": table}
     if field.is_table:
         return {"name": field.name, "item_count": field.item_count}
     return {"name": field.name, "value": json.loads(field.value), "is_cut": field.is_cut}
+
+
+def _job_counts(table: rpc.InspectedJobTable) -> dict[str, int]:
+    names = ("scheduled", "ready", "running", "failed", "workers", "slots")
+    return {name: getattr(table, name) for name in names}
+
+
+def _job_warnings(table: rpc.InspectedJobTable) -> list[str]:
+    kinds = [
+        f"with the label {json.dumps(label)}" if label else "without a label"
+        for label in table.unserved_labels
+    ]
+    return [f"Warning: no worker can take the ready jobs {kind}" for kind in kinds]
+
+
+def jobs(context: Context) -> None:
+    """Run ``machine jobs NAME FIELD``."""
+    context.require(
+        len(context.arguments) == 2, "machine jobs needs NAME FIELD; 'machine show NAME' lists the fields"
+    )
+    response = _inspect(
+        context,
+        part=rpc.InspectRequest.JOBS,
+        field=context.arguments[1],
+        job_state=context.text("state"),
+        prefix=context.text("prefix"),
+    )
+    field = response.fields[0]
+    if not is_json(context) and context.text("state") in ("", "ready"):
+        for warning in _job_warnings(field.job_table):
+            write_error(f"{warning}\n")
+    document = {**_field_document(field), "jobs": [_job_document(job) for job in response.jobs]}
+    now = time.time()
+    _print_page(context, response, document, [_job_line(job, now) for job in response.jobs])
+
+
+def _job_details(job: rpc.InspectedJob) -> dict[str, Any]:
+    return {name: getattr(job, name) for name in ("attempts", "node", "priority", "group", "label", "error")}
+
+
+def _job_document(job: rpc.InspectedJob) -> dict[str, Any]:
+    """Return a job for ``-w json``. ``since`` is in seconds since the Unix epoch."""
+    return {
+        **_item_document(job.item),
+        "state": job.state,
+        "since": job.since_unix_ms / 1000,
+        **_job_details(job),
+    }
+
+
+def _job_line(job: rpc.InspectedJob, now: float) -> str:
+    """Return a job's key, state and age, followed by those details that it has."""
+    age = round(now - job.since_unix_ms / 1000)
+    if job.state == "scheduled":
+        line = f"{job.item.key}  scheduled, due in {timedelta(seconds=max(0, -age))}"
+    else:
+        line = f"{job.item.key}  {job.state} for {timedelta(seconds=max(0, age))}"
+    # JSON escapes the control characters that an error may contain.
+    details = [f"{name}: {json.dumps(value)}" for name, value in _job_details(job).items() if value]
+    return f"{line}  ({', '.join(details)})" if details else line
+
+
+def retry_job(context: Context) -> None:
+    """Run ``machine retry-job NAME FIELD KEY...``."""
+    _change_jobs(context, "retry")
+
+
+def delete_job(context: Context) -> None:
+    """Run ``machine delete-job NAME FIELD KEY...``."""
+    _change_jobs(context, "delete")
+
+
+def _change_jobs(context: Context, method: str) -> None:
+    """Call a method of a job table for each key. Raise ``RpcRejected`` if some jobs are unchanged."""
+    context.require(
+        len(context.arguments) > 2,
+        f"machine {method}-job needs NAME FIELD KEY...; 'machine jobs' lists the keys",
+    )
+    as_json = is_json(context)
+    machine, field, *keys = context.arguments
+    arguments = [json.dumps([parse_argument(key)]) for key in keys]
+    request = rpc.CallManyRequest(
+        calls=[rpc.Calls(machine=machine, method=f"{field}.{method}", arguments=arguments)]
+    )
+    response = call_once(context.settings(), "/tercetpb.Machines/CallMany", request, rpc.CallManyResponse)
+    failures = response.groups[0].failures
+    if failures:
+        text = f"{len(failures)} of {len(keys)} jobs are unchanged: {failures[0].message}"
+        raise RpcRejected(Status(failures[0].code), text)
+    write("{}\n" if as_json else "OK\n")
 
 
 def timers(context: Context) -> None:

@@ -12,6 +12,7 @@ _PAGING: Final = (
     text_flag("after", "continue after this token, which the previous page has printed"),
     Flag("limit", "int", 100, "maximum number of results, 1 to 1000"),
 )
+_PREFIX: Final = text_flag("prefix", 'a whole key, as 17, or the first parts of tuple keys, as ["ann"]')
 _REPLACE: Final = bool_flag("replace", "first delete the data that the target name already has")
 
 MACHINE: Final = Command(
@@ -33,9 +34,38 @@ MACHINE: Final = Command(
                 "one ends with '...(cut)'.\n\n"
                 "$ machine show counter\n$ machine show counter votes --limit 10"
             ),
-            flags=(
-                *_PAGING,
-                text_flag("prefix", 'a whole key, as 17, or the first parts of tuple keys, as ["ann"]'),
+            flags=(*_PAGING, _PREFIX),
+            is_ours=True,
+        ),
+        Command(
+            "jobs <name> <field>",
+            "Lists the jobs of a job table",
+            "commands.machine:jobs",
+            long=(
+                "Lists jobs with their states, ages, attempts, nodes and last errors. -w json adds their\n"
+                "values. 'machine show' counts the jobs in each state.\n\n"
+                "$ machine jobs shop parcels --state failed\n$ machine jobs shop parcels --prefix 17"
+            ),
+            flags=(*_PAGING, _PREFIX, text_flag("state", "only scheduled, ready, running or failed jobs")),
+            is_ours=True,
+        ),
+        Command(
+            "retry-job <name> <field> <key>...",
+            "Makes failed or scheduled jobs ready now",
+            "commands.machine:retry_job",
+            long=(
+                "Makes jobs that are not running ready now, with a new series of attempts. Keys are JSON,\n"
+                "as 'machine jobs' shows them. Requires write permission on machine/NAME/FIELD.retry."
+            ),
+            is_ours=True,
+        ),
+        Command(
+            "delete-job <name> <field> <key>...",
+            "Deletes jobs, and cancels their tasks",
+            "commands.machine:delete_job",
+            long=(
+                "Deletes jobs in any state, and cancels their tasks. Keys are JSON, as 'machine jobs'\n"
+                "shows them. Requires write permission on machine/NAME/FIELD.delete."
             ),
             is_ours=True,
         ),

@@ -1,10 +1,12 @@
-// User state machines: fields, timers and events, from the Inspect RPC. Its URL is `#machines?name=NAME`.
+// User state machines: fields, jobs, timers and events, from the Inspect RPC.
+// Its URL is `#machines?name=NAME`.
 
 import { call, callWithLeader, PERMISSION_DENIED } from "./api.js";
 import { encodeText } from "./bytes.js";
 import { button, h, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
 import { plural, size } from "./format.js";
+import { JOB_COLUMNS, jobCells, jobTableSummary } from "./jobs.js";
 import { currentRoute, linkTo } from "./route.js";
 import { refresh } from "./screen.js";
 import { openStore, readIfChanged } from "./store.js";
@@ -46,6 +48,8 @@ class MachinesView {
   #machine = "";
   /** The table whose items are shown; "" for none. */
   #field = "";
+  /** If that is a job table, the state whose jobs are shown; otherwise "". */
+  #jobState = "";
   /** For each part, the tokens of the pages after the first, up to the one that is shown. */
   #tokens = {};
 
@@ -59,17 +63,21 @@ class MachinesView {
     if (chosen.name !== this.#machine) {
       this.#machine = chosen.name;
       this.#field = "";
-      this.#tokens = { fields: [], items: [], timers: [], events: [] };
+      this.#jobState = "";
+      this.#tokens = { fields: [], items: [], jobs: [], timers: [], events: [] };
     }
-    const choice = [this.#machine, this.#field, this.#tokens];
+    const choice = [this.#machine, this.#field, this.#jobState, this.#tokens];
     const reading = await readIfChanged(store, previous?.reading, choice, () => this.#inspect(store));
-    return { machines, chosen, reading, doubt: doubt || reading.doubt };
+    // Without a quorum the jobs may have ended, so their ages stop growing.
+    const now = store.isCurrent ? Date.now() : previous.now;
+    return { machines, chosen, reading, now, doubt: doubt || reading.doubt };
   }
 
   /** Return the current page of each part, or null if the user may not read them. */
   async #inspect(store) {
     if (!store.isCurrent) throw new Error("reading a state machine needs a quorum");
     const field = this.#field;
+    const jobState = this.#jobState;
     const read = async (part, fields) => {
       const tokens = this.#tokens[part];
       const message = { machine: this.#machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
@@ -78,8 +86,10 @@ class MachinesView {
     try {
       return {
         field,
+        jobState,
         fields: await read("fields", {}),
-        items: field ? await read("items", { field }) : null,
+        items: field && !jobState ? await read("items", { field }) : null,
+        jobs: jobState ? await read("jobs", { part: "JOBS", field, job_state: jobState }) : null,
         timers: await read("timers", { part: "TIMERS" }),
         events: await read("events", { part: "EVENTS" }),
       };
@@ -91,7 +101,7 @@ class MachinesView {
     }
   }
 
-  render({ machines, chosen, reading }) {
+  render({ machines, chosen, reading, now }) {
     const title = h("h1", {}, "State machines");
     if (!machines.length) {
       const flag = h("code", {}, "--machine FILE.py:CLASS");
@@ -106,36 +116,52 @@ class MachinesView {
       title,
       h("div", { class: "row" }, buttons),
       chosen?.problem ? h("p", { class: "alarm" }, problem) : null,
-      this.#renderMachine(chosen, reading?.content),
+      this.#renderMachine(chosen, reading?.content, now),
     ];
   }
 
-  #renderMachine(machine, pages) {
+  #renderMachine(machine, pages, now) {
     if (!machine) return note("There is no state machine with this name.");
     if (!machine.active_version) return note("Not active yet: a majority of the voters must have the class.");
     if (!pages) {
       const requirement = `read permission on the prefix machine/${machine.name}/`;
       return h("p", { class: "alarm" }, `Permission denied: this view requires ${requirement}`);
     }
-    const { field, fields, items, timers, events } = pages;
+    const { field, jobState, fields, items, jobs, timers, events } = pages;
+    const cellsOfJob = (job) => jobCells(machine.name, field, job, now);
     return [
       totalsOf(fields),
-      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row)),
+      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row, pages)),
       items && this.#panel(`Items of ${field}`, items, ["Key", "Value"], (item) => [item.key, item.value]),
+      jobs && this.#panel(`Jobs of ${field}: ${jobState}`, jobs, JOB_COLUMNS, cellsOfJob),
       this.#panel("Pending timers", timers, ["Due", "Name", "Command"], timerCells),
       this.#panel("Recent events", events, ["Number", "Event"], eventCells),
     ];
   }
 
-  #fieldCells(field) {
+  #fieldCells(field, pages) {
     const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
     if (!field.is_table) return [name, field.value];
+    if (field.job_table) {
+      const chosenState = field.name === pages.field ? pages.jobState : "";
+      return [
+        name,
+        jobTableSummary(field.job_table, chosenState, (state) => this.#showJobs(field.name, state)),
+      ];
+    }
     return [name, button(plural(field.item_count ?? 0, "item"), () => this.#showItems(field.name))];
   }
 
   #showItems(field) {
     this.#field = field;
+    this.#jobState = "";
     this.#turnTo("items", []);
+  }
+
+  #showJobs(field, state) {
+    this.#field = field;
+    this.#jobState = state;
+    this.#turnTo("jobs", []);
   }
 
   #turnTo(part, tokens) {

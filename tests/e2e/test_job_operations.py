@@ -1,0 +1,110 @@
+"""Operators list, retry and delete jobs on real members, with ``tercetctl`` and the console."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.e2e.console_page import (
+    FRESHNESS,
+    TEXT,
+    allow_changes,
+    call,
+    click,
+    encoded,
+    expect,
+    expect_text,
+    visit,
+)
+from tests.support.e2e.mail_jobs import add_job_in_each_state, call_mail
+from tests.support.e2e.mail_machine import MAIL_FLAGS
+from tests.support.e2e.processes import Cluster
+from tests.support.e2e.shop_commands import ctl
+from tests.support.reports.browser import Browser
+
+pytestmark = pytest.mark.costly
+GUIDE = Path(__file__).parents[2] / "docs" / "state-machine-operations.md"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path, 2, flags=["--enable-ui", "--bcrypt-cost", "4", *MAIL_FLAGS]) as running:
+        add_job_in_each_state(running.members[0])
+        yield running
+
+
+def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> None:
+    assert ctl(cluster, "machine show mail").splitlines()[1:] == [
+        "  outbox = job table (scheduled: 1, ready: 1, running: 1, failed: 1, workers: 1, slots: 2)",
+        '    Warning: no worker can take the ready jobs with the label "fax"',
+    ]
+    assert re.findall(r"mail\.([\w.]+)\(", ctl(cluster, "call")) == ["send", "bounce"]
+    examples = re.findall(r"^\$ tercetctl (.* mail .*)\n((?:[^$`].*\n)+)", GUIDE.read_text(), re.MULTILINE)
+    assert len(examples) == 4
+    ages = re.compile(r"\d:\d\d:\d\d")
+    for line, expected in examples:
+        assert ages.sub("AGE", ctl(cluster, line)) == ages.sub("AGE", expected)
+
+    assert "the job 2 is running" in ctl(cluster, "machine retry-job mail outbox 2")
+    assert "has no job table 'inbox'; available: outbox" in ctl(cluster, "machine retry-job mail inbox 2")
+    assert "1 of 2 jobs are unchanged" in ctl(cluster, "machine delete-job mail outbox 9 2")
+    [job] = json.loads(ctl(cluster, "machine jobs mail outbox -w json"))["jobs"]
+    assert (job["key"], job["value"], job["state"], job["attempts"]) == (1, "Welcome", "ready", 0)
+
+
+def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluster) -> None:
+    member = cluster.members[-1]
+    for name in ("root", "ann"):
+        call(member, "auth/user/add", name=name, password="p")
+        call(member, "auth/role/add", name=name)
+        call(member, "auth/user/grant", user=name, role=name)
+    permission = {"permType": "WRITE", "key": encoded("machine/mail/outbox.retry")}
+    call(member, "auth/role/grant", name="ann", perm=permission)
+    call(member, "auth/enable")
+    assert "permission denied" in ctl(cluster, "--user ann:p machine jobs mail outbox")
+    assert "permission denied" in ctl(cluster, "--user ann:p machine delete-job mail outbox 1")
+    assert ctl(cluster, "--user ann:p machine retry-job mail outbox 1") == "OK\n"
+
+
+@pytest.mark.needs("chromium")
+def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, tmp_path: Path) -> None:
+    member = cluster.members[0]
+    large_key = 2**63 - 1  # JavaScript would round it
+    for key in (*range(10, 19), large_key):
+        call_mail(member, "send", key, "News")
+        call_mail(member, "bounce", key, "<b>unknown</b> address")
+    with Browser(tmp_path / "profile") as page:
+        visit(page, member, "machines")
+        expect_text(page, 'No worker can take the ready jobs with the label "fax"')
+        click(page, "11 failed")
+        expect_text(page, "<b>unknown</b> address")
+        assert "Retry" not in page.evaluate(TEXT)
+        allow_changes(page)
+        for width in (390, 1440):
+            page.emulate(width, 900)
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+        click(page, "Next")
+        expect_text(page, str(large_key))
+        click(page, "Retry")
+        expect_text(page, "10 failed")
+
+        click(page, "1 scheduled")
+        expect_text(page, "due in")
+        click(page, "Delete")
+        page.type("4")
+        click(page, "Delete")
+        expect_text(page, "0 scheduled")
+        assert page.evaluate("problems") == []
+
+        click(page, "1 running")
+        expect_text(page, "1 attempt · node n1")
+        cluster.members[1].stop()
+        expect(page, f"{FRESHNESS} === 'stale'")
+        assert "Your invoice" in page.evaluate(TEXT)
+        __import__("time").sleep(8)
+        cluster.members[1].start()
+        expect(page, f"{FRESHNESS} === 'current'")
