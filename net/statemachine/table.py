@@ -162,10 +162,10 @@ class Table(MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         row_key = self._codec.key.encode_for_lookup(key)
-        if not self._has_item(row_key):
+        is_stored = row_key not in self._deleted_keys and self._stored_rows.get(row_key) is not None
+        if not is_stored and row_key not in self._live_values:
             raise KeyError(key)
-        # An item that this call has inserted has no stored row to delete.
-        if row_key in self._stored_rows:
+        if is_stored:  # an item that this call has inserted has no stored row to delete
             self._deleted_keys[row_key] = None  # this dict serves as an ordered set
         self._live_values.pop(row_key, None)
         self._pending_order_changes[row_key] = _REMOVE_KEY  # the next scan applies this

@@ -30,7 +30,7 @@ from datetime import UTC, date, datetime, timedelta
 from itertools import repeat
 from operator import call, index
 from types import GenericAlias
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -46,11 +46,12 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _INT_MIN: Final = -(2**63)
 _INT_MAX: Final = 2**64 - 1
 _INT_OFFSET: Final = 2**64  # makes every int positive
+_INT_BYTES: Final = 9  # with the offset, an int has up to 65 bits
 _FLOAT_FORMAT: Final = struct.Struct(">d")
 _SIGN_BIT: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
-#: The number of bytes that follow each tag of a type with a fixed size.
-_BYTES_AFTER_TAG: Final = {b"?": 1, b"i": 9, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
+#: The number of bytes that follow the tag of each other type with a fixed size.
+_BYTES_AFTER_TAG: Final = {b"?": 1, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
 #: A zero byte ends a str, a bytes or a tuple, so a zero inside a str or a bytes is escaped.
 _ESCAPED_ZERO: Final = b"\0\xff"
 _TYPES_BY_KIND: Final = {INT_KEY: int} | {
@@ -75,6 +76,8 @@ class KeyCodec:
         self._encode = _encoder_for(types.type_info(kind), outer_types=())
         #: Whether ``decode_key`` already returns the declared type, which it does not for an enum or a tuple.
         self._is_simple_type = kind in (int, str, bytes, float, bool, UUID, date, datetime)
+        #: The declared types of the parts of a plain tuple; None for any other key.
+        self._part_types = get_args(kind) if get_origin(kind) is tuple else None
 
     def encode_for_lookup(self, key: Any) -> bytes:
         """Return the row key of ``key``. If it is not a valid key, return b"", which no row has."""
@@ -133,6 +136,8 @@ class KeyCodec:
         key, _end = _decode_part(data, offset=0)
         if self._is_simple_type:
             return key
+        if type(key) is tuple and tuple(map(type, key)) == self._part_types:
+            return key  # ``convert`` would analyze the type again for each key
         # The bytes hold only the value of an enum and the parts of a named tuple, so restore their classes.
         try:
             return msgspec.convert(key, self._key_type)
@@ -263,7 +268,7 @@ def _encode_int(key: Any) -> bytes:
         number = index(key)  # raises ``TypeError`` for anything that is not an integer
     if not _INT_MIN <= number <= _INT_MAX:
         raise ValueError("an integer must fit in 64 bits")
-    return b"i" + (number + _INT_OFFSET).to_bytes(9)  # the sum has up to 65 bits
+    return b"i" + (number + _INT_OFFSET).to_bytes(_INT_BYTES)
 
 
 def _encode_float(key: Any) -> bytes:
@@ -349,6 +354,9 @@ def _decode_part(data: bytes, offset: int) -> tuple[Any, int]:
     """
     tag = data[offset : offset + 1]
     start = offset + 1
+    if tag == b"i":  # the most common type
+        end = start + _INT_BYTES
+        return int.from_bytes(data[start:end]) - _INT_OFFSET, end
     if tag in (b"s", b"b"):
         # A str or a bytes ends at the first zero byte that is not escaped.
         end = data.index(0, start)
@@ -381,10 +389,9 @@ def _float_from_bits(bits: int) -> float:
     return number
 
 
-#: For each tag of a type with a fixed size: converts the bytes after the tag, read as an integer, to the key.
+#: For each tag of ``_BYTES_AFTER_TAG``: converts the bytes after the tag, read as an integer, to the key.
 _DECODERS_BY_TAG: Final[dict[bytes, Callable[[int], Any]]] = {
     b"?": bool,
-    b"i": lambda number: number - _INT_OFFSET,
     b"f": _float_from_bits,
     b"u": lambda number: UUID(int=number),
     b"d": date.fromordinal,
