@@ -61,10 +61,14 @@ def job_methods(machine: type[Any], field: str, key_type: Any, value_type: Any) 
         """Return the token, the number, the key and the value for those attempts that are running."""
         check_integer("the number of tokens", len(tokens), 0, SLOTS_MAX)
         rows = getattr(self, field)._rows
+        if worker not in rows.workers:
+            return []
+        cancelled = set(rows.workers[worker].cancelled)
         attempts = []
         for token in tokens:
-            if rows.is_running(worker, token):
-                key, _group = rows.attempts[worker, token]
+            attempt = rows.attempts.get((worker, token))
+            if attempt is not None and token not in cancelled:
+                key, _group = attempt
                 attempts.append((token, rows.jobs[key].attempts, key, rows.values[key]))
         return attempts
 

@@ -84,10 +84,13 @@ class Scheduler(Generic[K]):
         self._timers = timers
         self._elapsed = elapsed
         self._own_attempt = own_attempt
+        self._clock_offset: float | None = None  # None: not read yet, because a deletion does not need it
 
     @property
     def _now(self) -> float:
-        return self._elapsed - self._rows.clock_offset
+        if self._clock_offset is None:
+            self._clock_offset = self._rows.clock_offset
+        return self._elapsed - self._clock_offset
 
     # ---- commands
 
@@ -336,10 +339,10 @@ class Scheduler(Generic[K]):
     def _ready_heads(self, label: str, group: str, is_retry: bool) -> Iterator[_Candidate[K]]:
         """Yield the job that is first in a queue at each step. Jobs may leave meanwhile, but not enter."""
         for page in self._rows.ready.values(prefix=(label, group, is_retry)):
+            priority = self._rows.jobs[page[min(page)]].priority  # that of all jobs of the page
             while page:
                 number = min(page)
-                key = page[number]
-                yield _Candidate(-self._rows.jobs[key].priority, number, label, is_retry, key)
+                yield _Candidate(-priority, number, label, is_retry, page[number])
 
     # ---- groups
 
