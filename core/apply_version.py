@@ -29,8 +29,11 @@ BATCHED_OPTIONS: Final = 5
 #: Every member serves the workers of job tables. No code branches on this: an older member rejects their
 #: requests (``Options.job_table``), and a new cluster must run jobs before its last member has started.
 JOB_TABLES: Final = 6
+#: Every member compares the names of enum members in a schema. No code branches on this: an older member
+#: ignores the names, and a newer one activates its class again if the stored schema lacks them.
+ENUM_NAMES: Final = 7
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, JOB_TABLES + 1)
+SUPPORTED: Final = range(INITIAL, ENUM_NAMES + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

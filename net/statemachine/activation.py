@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from .codec import Codec, encode
 from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
+from .enums import enum_problem
 from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
 from .schema import Contents, Migration, Plan, Schema, Stored, merge_conversions
 from .shape import TABLE, Shape, as_plain
@@ -129,9 +130,13 @@ class Activation(Transaction):
         machine = self._new_instance()
         fields = vars(machine)  # ``upgrade`` sees the values that are put here, and all of them are stored
         self._carry_over_changed_fields(fields, plan)
+        carried_over = dict(fields)
         if self.previous_schema is not None:
             for version in range(self.previous_schema.version + 1, new_version + 1):
                 machine.upgrade(version)
+        for name in plan.unreadable:
+            if carried_over.get(name) and fields[name] is carried_over[name]:
+                _check_keys_keep_their_meaning(name, plan)
         self._add_initial_values(fields, plan)
         # If the new type of a field cannot read the stored value, the activation deletes the field's rows. So
         # the value of such a field must be written even if it looks unchanged.
@@ -244,6 +249,20 @@ class Activation(Transaction):
             return convert_row(rows[machine][field.row.encode()])
         table = rows[f"{machine}.{field.row}"]
         return {decode_key(key): convert_row(row) for key, row in table.scan()}
+
+
+def _check_keys_keep_their_meaning(field: str, plan: Plan) -> None:
+    """Raise ``TypeError`` if a table that ``upgrade`` has not assigned has a renumbered enum in its keys.
+
+    Elsewhere, a plain value in place of an enum fails the activation. But a table accepts the old number as
+    a key of an ``IntEnum``, and would store the item under another member.
+    """
+    old = plan.old_fields[field].shape
+    new = plan.new_fields[field].shape
+    if new.kind == TABLE and "key" in old.parts:
+        problem = enum_problem(f"{field}.key", old.parts["key"], new.parts["key"])
+        if problem:
+            raise TypeError(f"upgrade does not assign self.{field}, and the field {problem}")
 
 
 def _are_similar_types(first: Shape, second: Shape) -> bool:

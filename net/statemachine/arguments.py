@@ -7,12 +7,21 @@ from copy import copy
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
-from inspect import signature
-from typing import Any, Final, get_type_hints
+from typing import Any, Final
 
 import msgspec
 
-from .codec import EXACT_IN_JSON, FROZEN_DICT, check_round_trip, component_types, field_names, to_json
+from .codec import (
+    EXACT_IN_JSON,
+    FROZEN_DICT,
+    check_round_trip,
+    check_times,
+    component_types,
+    field_names,
+    has_times,
+    to_json,
+)
+from .hints import method_types, signature
 from .models import create_decoder, is_model, model_as_given
 
 arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
@@ -62,7 +71,7 @@ def json_decoder_for(
     function: Callable[..., Any], name: str, *, validate: bool = False
 ) -> Callable[[str | bytes], Any]:
     """Return a JSON decoder for the declared type of a parameter, or of the result (``"return"``)."""
-    declared_type = get_type_hints(function).get(name, Any)
+    declared_type = method_types(function).get(name, Any)
     return create_decoder(msgspec.json.Decoder, declared_type, validate=validate)
 
 
@@ -128,6 +137,8 @@ def _check_argument(
     # A tuple may become a list if the parameter is declared as a list, but not if it is ``Any``.
     may_change_type = _is_fully_typed(function, name)
     what = f"the argument {name} of {function.__qualname__}"
+    if _has_times(function, name):
+        check_times(value, what)
     check_round_trip(value, decoded, what, may_change_type=may_change_type)
 
 
@@ -150,7 +161,12 @@ def _parameter_names(function: Callable[..., Any]) -> list[str]:
 
 
 @cache
+def _has_times(function: Callable[..., Any], name: str) -> bool:
+    return has_times(method_types(function).get(name, Any))
+
+
+@cache
 def _is_fully_typed(function: Callable[..., Any], name: str) -> bool:
     """Return whether the type of the parameter ``name`` is declared and contains no ``Any``."""
-    declared_type = get_type_hints(function).get(name, Any)
+    declared_type = method_types(function).get(name, Any)
     return not any(isinstance(part, msgspec.inspect.AnyType) for part in component_types(declared_type))

@@ -8,17 +8,16 @@ Mistakes in the class are reported when it is defined, with a suggested fix.
 from __future__ import annotations
 
 import re
-import sys
 from abc import ABCMeta
 from collections.abc import Callable
-from contextlib import suppress
 from decimal import Context, getcontext
 from inspect import formatannotation, getattr_static
 from typing import Any, ClassVar, ParamSpec, Self, TypeVar
 
 from .class_checks import members_of
 from .declare import Field, FieldOptions, Method, is_in_call
-from .definition import Definition, UnresolvedType, definition_of
+from .definition import Definition, definition_of
+from .hints import TypeParameter, UnresolvedType, own_annotations
 from .jobs.options import JobOptions, job_options
 from .jobs.rows import PARTS, part_name
 from .jobs.table import JobField
@@ -42,7 +41,7 @@ _CONTAINER_FACTORIES: dict[str, Callable[[], Any]] = {
 # These match ``str(annotation)``, because an annotation may be a string that cannot be evaluated yet.
 _CONTAINER_ANNOTATION = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
 _JOB_TABLE_ANNOTATION = re.compile(r"(?:<class |ForwardRef\()?'?(?:[\w.]+\.)?JobTable\b")
-_CLASS_VARIABLE_ANNOTATION = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
+_CONSTANT_ANNOTATION = re.compile(r"(?:ForwardRef\()?'?(?:[\w.]*Annotated\[)?(?:\w+\.)?(ClassVar|Final)\b")
 
 
 class _MachineClass(ABCMeta):
@@ -77,6 +76,7 @@ class StateMachine(metaclass=_MachineClass):
     The supported types are those of msgspec: numbers (64-bit integers), strings, bytes, dates, lists, sets,
     dataclasses, ``msgspec.Struct`` and so on.
     A value that would be read back as another one, such as a tuple under ``Any``, fails the command.
+    An attribute with ``Final`` or ``ClassVar`` is a constant, and is not stored.
 
     ``events = (Paid, Sold)`` declares the classes that commands may emit. Their names must differ. The
     default is the classes that the methods emit in the form ``self.emit(Paid(...))``.
@@ -130,9 +130,15 @@ class StateMachine(metaclass=_MachineClass):
                 value.owner = cls
         _declare_fields(cls)
 
-        # If an annotation names a type that the module defines later, the first use validates the class.
-        with suppress(UnresolvedType):
+        try:
             Definition(cls)  # raises ``TypeError`` for a mistake in the class
+        except UnresolvedType:
+            pass  # the module may define the type later, so the first use validates the class
+        except TypeParameter:
+            # A generic class cannot be deployed, but a subclass may declare concrete types.
+            bases = vars(cls).get("__orig_bases__", ())
+            if not any(getattr(base, "__parameters__", ()) for base in bases):
+                raise
 
     def __delattr__(self, name: str) -> None:
         # The instance holds only a decoded copy, so ``del`` would discard the changes and keep the field.
@@ -273,13 +279,20 @@ def _declare_fields(cls: type) -> None:
     annotations: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base is not StateMachine:
-            annotations |= _own_annotations(base)
+            annotations |= own_annotations(base)
     members = members_of(cls)
     for name, annotation in annotations.items():
-        is_class_variable = _CLASS_VARIABLE_ANNOTATION.match(str(annotation))
-        is_inherited_field = isinstance(members.get(name), Field | JobField)
-        if not is_class_variable and not is_inherited_field:
-            _declare_field(cls, name, annotation, assigned=members.get(name, _NO_DEFAULT))
+        constant = _CONSTANT_ANNOTATION.match(str(annotation))
+        assigned = members.get(name, _NO_DEFAULT)
+        lacks_value = assigned is _NO_DEFAULT or isinstance(assigned, FieldOptions | JobOptions | Field)
+        if constant and constant[1] == "Final" and lacks_value:
+            raise TypeError(
+                f"{cls.__name__}.{name} is Final, so it is a constant like a ClassVar: assign its value, or "
+                "remove Final to make it a field"
+            )
+        is_inherited_field = isinstance(assigned, Field | JobField)
+        if not constant and not is_inherited_field:
+            _declare_field(cls, name, annotation, assigned)
 
 
 def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None:
@@ -293,7 +306,7 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     Raises:
         TypeError: The name is reserved, or the field needs an initial value.
     """
-    if name in vars(StateMachine) or name in _own_annotations(StateMachine):
+    if name in vars(StateMachine) or name in own_annotations(StateMachine):
         raise TypeError(f"{cls.__name__}.{name} would hide an attribute of StateMachine: rename the field")
     if isinstance(assigned, JobOptions) or _JOB_TABLE_ANNOTATION.match(str(annotation)):
         _declare_job_table(cls, name, assigned)
@@ -306,7 +319,7 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     if default is _NO_DEFAULT:
         default = _empty_container(cls, name, annotation)
 
-    is_annotated_by_mixin = name not in _own_annotations(cls)
+    is_annotated_by_mixin = name not in own_annotations(cls)
     is_property_or_method = hasattr(type(default), "__get__")
     if is_annotated_by_mixin and is_property_or_method:
         return
@@ -344,17 +357,3 @@ def _empty_container(cls: type, field: str, annotation: Any) -> Any:
         raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {type_text} = ...")
     container_name = match[1]
     return _CONTAINER_FACTORIES[container_name]()
-
-
-def _own_annotations(cls: type) -> dict[str, Any]:
-    """Return the annotations of a class that is being defined, without those of its base classes.
-
-    An annotation may name a class that the module defines later. From Python 3.14 on, annotations are
-    evaluated when they are read, and ``FORWARDREF`` keeps such a name from raising ``NameError``.
-    """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        return get_annotations(cls, format=Format.FORWARDREF)
-    else:
-        return dict(vars(cls).get("__annotations__", {}))

@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from functools import cached_property
-from inspect import signature, unwrap
+from inspect import unwrap
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
@@ -28,6 +28,7 @@ import msgspec
 
 from .codec import FROZEN_DICT, field_names, is_record_class
 from .declare import Field, Method
+from .hints import check_resolved, signature
 from .models import create_decoder
 from .table import Table
 
@@ -125,8 +126,8 @@ def _reject_mutable_class_variable(value: Any, where: str) -> None:
         if isinstance(value, dict | list | set):
             annotation += "[...]"
         raise TypeError(
-            f"{where} is a mutable class variable and would not be replicated: annotate it without ClassVar, "
-            f"e.g. {name}: {annotation}, to make it part of the state. If it never changes, "
+            f"{where} is a mutable class variable and would not be replicated: annotate it without ClassVar "
+            f"or Final, e.g. {name}: {annotation}, to make it part of the state. If it never changes, "
             "use a tuple, a frozenset or a MappingProxyType, or move it out of the class"
         )
 
@@ -304,6 +305,7 @@ def event_classes(machine: type) -> dict[str, type]:
                 f"{classes[name].__module__} and {event_class.__module__}: events are stored by name, so "
                 "rename one of them"
             )
+        check_resolved(event_class, f"{machine.__name__}: the event {name}")
         _check_event_is_json(machine, event_class)
         classes[name] = event_class
     return classes

@@ -12,6 +12,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
+from datetime import datetime, time, timezone, tzinfo
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple, get_origin
 
@@ -106,6 +107,7 @@ class Codec:
     __slots__ = (
         "_decode_with_validators",
         "_may_have_extra_attributes",
+        "_may_have_times",
         "decode",
         "has_models",
         "name",
@@ -127,6 +129,10 @@ class Codec:
         self._may_have_extra_attributes = any(
             _accepts_extra_attributes(part) for part in component_types(annotation)
         )
+        #: Unlike JSON, msgpack also preserves a ``datetime`` under ``Any`` or ``object``.
+        self._may_have_times = has_times(annotation) or any(
+            isinstance(part, types.AnyType | types.CustomType) for part in component_types(annotation)
+        )
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.primitive_type = annotation if annotation in (int, str, bytes, bool, float) else None
 
@@ -144,6 +150,8 @@ class Codec:
             has_unencoded_attributes = self._may_have_extra_attributes and _has_non_field_attributes(value)
         except _MSGSPEC_ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
+        if self._may_have_times:  # a time zone need not change the encoding, so ``check`` may never run
+            check_times(value, self.name, is_in_field=True)
         if has_unencoded_attributes:
             # ``order.typo = 1`` does not change the encoding, so the caller would skip ``check``, and the
             # attribute would be lost without an error.
@@ -183,6 +191,48 @@ def _accepts_extra_attributes(info: types.Type) -> bool:
         return False
     cls = get_origin(info.cls) or info.cls  # ``Box`` for ``Box[int]``
     return bool(cls.__dictoffset__)  # CPython sets this to 0 if instances have no ``__dict__``
+
+
+def has_times(annotation: Any) -> bool:
+    """Return whether a type declares a ``datetime`` or a ``time`` at any level."""
+    return any(isinstance(part, types.DateTimeType | types.TimeType) for part in component_types(annotation))
+
+
+def check_times(value: Any, what: str, *, is_in_field: bool = False) -> None:
+    """Raise ``TypeError`` if encoding would lose the zone of a ``datetime`` or a ``time`` in ``value``.
+
+    This looks only at ``tzinfo``. A comparison with the decoded value would depend on the date: London has
+    the offset of UTC in winter, and a time in a repeated hour equals none in another zone (PEP 495).
+
+    Args:
+        value: It must have been encoded, which shows that it has no cycle.
+        what: Names the value in the message.
+        is_in_field: The value is stored as msgpack, which has no offset for a ``datetime``.
+    """
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if type(part) in EXACT_IN_JSON:
+            continue
+        if not isinstance(part, datetime | time):
+            pending.extend(_parts_of(part) or ())
+        elif part.tzinfo is not None:
+            is_datetime = isinstance(part, datetime)
+            if not _is_fixed_offset(part.tzinfo) or (is_in_field and is_datetime and part.utcoffset()):
+                remedy = "astimezone(datetime.UTC)" if is_datetime else "replace(tzinfo=None)"
+                raise TypeError(
+                    f"{what} holds {part}, which would be read back without its time zone {part.tzinfo}: "
+                    f"write value.{remedy}, and keep the name of the zone in a str if you need it"
+                )
+
+
+def _is_fixed_offset(zone: tzinfo) -> bool:
+    offset = zone.utcoffset(None)
+    if offset is None:
+        return False
+    # ``astimezone()`` returns the local zone as a named offset, such as GMT in winter and BST in summer.
+    is_local_zone = isinstance(zone, timezone) and zone.tzname(None) != timezone(offset).tzname(None)
+    return not is_local_zone
 
 
 def check_models(

@@ -28,6 +28,7 @@ from tercet.core.group import Group
 
 from .codec import encode
 from .conversion import split_stamp
+from .enums import enum_problem
 from .layout import EVENTS, NEWEST_EVENTS, EventLog, Rows, short_key
 from .schema import Contents, Merger, Mismatch, Plan, Schema, Stored
 from .shape import TABLE, Shape
@@ -70,6 +71,7 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
         or _ignored_rename_problem(incoming, active)
         or _field_problem(candidate, active, contents)
         or _event_or_timer_problem(incoming, active, contents)
+        or _result_problem(incoming, active)
     )
     if not reason:
         return ""
@@ -267,6 +269,20 @@ def _skipped_version_problem(incoming: Schema, active: Schema) -> str:
     for skipped in range(active.version + 1, incoming.version):
         if skipped not in versions_with_conversions:
             return f"it has no conversion to version {skipped} and no upgrade. Deploy version {skipped} first"
+    return ""
+
+
+# ---- results
+
+
+def _result_problem(incoming: Schema, active: Schema) -> str:
+    """Return why the retry of a command would misread an enum in its stored result; "" if it would not."""
+    for command, stored in active.results.items():
+        if command in incoming.results:
+            declared = incoming.results[command].with_conversions_after(active.version)
+            problem = enum_problem(command, stored, declared)
+            if problem:
+                return f"results are kept for retries, and the result of {problem}"
     return ""
 
 

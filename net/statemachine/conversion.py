@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from .codec import Codec, StoredModels, encode, to_json
+from .codec import Codec, StoredModels, check_times, encode, to_json
 from .schema import Migration, Stored
 from .shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 
@@ -137,7 +137,9 @@ class Converter:
 
         The next conversion then receives the same plain data, whether or not the value was stored in between.
         """
-        return self._decode(self._encode(value))
+        data = self._encode(value)
+        check_times(value, "its result", is_in_field=not self._is_json)
+        return self._decode(data)
 
     def _describe_exception(self, problem: Exception) -> str:
         """Return the end of the message for an exception of a conversion, with a hint if one applies."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from copy import copy, deepcopy
 from dataclasses import dataclass
 from functools import wraps
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from types import FrameType, MethodType
 from typing import (
     Any,
@@ -22,6 +22,8 @@ from typing import (
     TypeVarTuple,
     overload,
 )
+
+from .hints import signature
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -9,9 +9,9 @@ import re
 from collections.abc import Callable, Iterable
 from copy import copy
 from functools import lru_cache, partial
-from inspect import Parameter, cleandoc, signature
+from inspect import Parameter, cleandoc
 from types import FunctionType, GenericAlias
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Final, get_args, get_origin
 
 import msgspec
 from msgspec import inspect as types
@@ -26,8 +26,10 @@ from .codec import (
     StoredModels,
     check_models,
     check_round_trip,
+    check_times,
     component_types,
     fill_defaults,
+    has_times,
     to_json,
 )
 from .compatibility import Candidate
@@ -35,6 +37,7 @@ from .conversion import StampedCodec, StoredForms
 from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
 from .fingerprints import class_fingerprint, fingerprint_of
+from .hints import UnresolvedType, attribute_type, check_resolved, method_types, signature
 from .jobs.methods import JobMethods, is_built_in, job_methods
 from .jobs.rows import part_name, part_types
 from .jobs.table import JobField, JobTable
@@ -53,10 +56,6 @@ _UNSUPPORTED_JSON_KEY_TYPES: Final = (
 )  # fmt: skip
 
 
-class UnresolvedType(TypeError):
-    """An annotation names a type that is not defined, or not yet."""
-
-
 class Function:
     """A method that is called with JSON: a list of positional arguments or an object of named ones."""
 
@@ -68,7 +67,9 @@ class Function:
         self.fingerprint = fingerprint_of(machine_fingerprint, method.name)
         self.is_query = method.is_query
         self.description = cleandoc(method.__doc__ or "")
-        hints = get_type_hints(function, include_extras=True)
+        hints = method_types(function, include_extras=True)
+        for annotation in hints.values():
+            check_resolved(annotation, function.__qualname__)
         parameters = _parameters_of(function)
         #: The names of the parameters in order, without ``self``.
         self.parameters = [parameter.name for parameter in parameters]
@@ -119,6 +120,7 @@ class Function:
         #: A result of one of these types needs no check: JSON preserves it, and the annotation allows it.
         self._unchecked_result_types = _types_needing_no_check(result_type)
 
+        self._result_has_times = has_times(result_type)
         #: Whether a result needs ``fill_defaults`` before it is encoded.
         self._result_has_dataclass_defaults = any(
             map(_is_dataclass_with_default, component_types(result_type))
@@ -163,6 +165,8 @@ class Function:
         result_json = to_json(result)
 
         what = f"the result of {self.function.__qualname__}"
+        if self._result_has_times:
+            check_times(result, what)
         try:
             decoded = self._decode_result(result_json)
         except msgspec.ValidationError as problem:
@@ -374,7 +378,7 @@ class Definition:
         #: The records that the running call has read, each with the stored data from which it was decoded.
         #: That data may have attributes that this class lacks, which a write of the record must preserve.
         self.stored_forms: StoredForms = {}
-        self._field_types = get_type_hints(machine, include_extras=True)  # the type of each field
+        self._field_types: dict[str, Any] = {}  # the type of each field
         self._field_names: list[str] = []  # the names of all fields, in the order of declaration
         self._former_names: dict[str, str] = {}  # the old name of each renamed field, by its new name
         #: The built-in methods of each ``JobTable``, by its field.
@@ -414,6 +418,8 @@ class Definition:
         if isinstance(value, Method):
             self.methods[name] = Function(value, self.fingerprint)
         elif isinstance(value, Field):
+            if name not in self._field_types:  # the parts of a job table have no annotations
+                self._field_types[name] = _field_type(self.machine, name)
             self._add_field(name, self._field_types[name], value.default)
             if value.formerly:
                 self._add_former_name(name, value.formerly)
@@ -424,7 +430,7 @@ class Definition:
     def _add_job_table(self, field: JobField) -> None:
         """Register the methods of a job table, and the types of its parts."""
         where = f"{self.machine.__name__}.{field.name}"
-        annotation = self._field_types[field.name]
+        annotation = _field_type(self.machine, field.name)
         if get_origin(annotation) is not JobTable or len(get_args(annotation)) != 2:
             raise TypeError(
                 f"{where}: declare a job table with its key and value, as in tercet.JobTable[int, str]"
@@ -450,7 +456,7 @@ class Definition:
             _self, parameter = signature(method.function).bind("self", "key").arguments
         except TypeError as problem:
             raise TypeError(f"{usage}: {problem}") from None
-        declared = get_type_hints(method.function, include_extras=True).get(parameter, Any)
+        declared = method_types(method.function, include_extras=True).get(parameter, Any)
         if declared not in (Any, key_type):
             raise TypeError(f"{usage}, but {parameter} is declared as {_TypeAsSource(declared)!r}")
 
@@ -472,6 +478,7 @@ class Definition:
             formerly=self._former_names,
             events={name: self.shape(kind) for name, kind in self.events.items()},
             commands=self._argument_shapes(),
+            results=self._result_shapes(),
         )
 
     def _add_conversion(self, name: str, method: Any, converted_class: Any, version: int) -> None:
@@ -538,6 +545,16 @@ class Definition:
                 shapes[method.name] = arguments_shape(
                     method.parameter_types, method.optional_parameters, self._conversions_by_class
                 )
+        return shapes
+
+    def _result_shapes(self) -> dict[str, Shape]:
+        """Return the shape of the result of each command, if it contains an enum."""
+        shapes = {}
+        for method in self.methods.values():
+            if not method.is_query:
+                shape = self.shape(method.result_type)
+                if any(part.members for part in shape.nested()):
+                    shapes[method.name] = shape
         return shapes
 
     def dict_type(self, field: str) -> Any:
@@ -649,6 +666,18 @@ def definition_of(machine: Any) -> Definition:
 
 # A simulation asks for the same definitions in every world.
 _cached_definition: Final[Callable[[Any], Definition]] = lru_cache(Definition)
+
+
+def _field_type(machine: type, name: str) -> Any:
+    """Return the type of a field. Raises ``NameError`` or ``TypeError`` if it cannot be resolved."""
+    where = f"{machine.__name__}.{name}"
+    annotation = attribute_type(machine, name)
+    inner = get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
+    # The class statement recognizes a constant by the text of its annotation, and so misses an alias.
+    if (get_origin(inner) or inner) in (Final, ClassVar):
+        raise TypeError(f"{where} would be stored as a field: write Final or ClassVar under that name")
+    check_resolved(annotation, where)
+    return annotation
 
 
 def _overrides_upgrade(machine: type) -> bool:

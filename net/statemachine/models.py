@@ -237,7 +237,7 @@ class _Attribute(NamedTuple):
 def _attributes_of(cls: Any) -> list[_Attribute]:
     """Return the fields of a model, a Struct or a dataclass."""
     if is_model(cls):
-        return [_model_attribute(name, field) for name, field in _model_fields(cls).items()]
+        return [_model_attribute(name, field) for name, field in model_fields(cls).items()]
     if issubclass(cls, msgspec.Struct):
         return [
             _Attribute(field.name, field.type, field.default, field.default_factory, field.encode_name)
@@ -270,7 +270,7 @@ def _model_attribute(name: str, field: Any) -> _Attribute:
     return _Attribute(name, field.annotation, factory=partial(field.get_default, call_default_factory=True))
 
 
-def _model_fields(cls: Any) -> dict[str, Any]:
+def model_fields(cls: Any) -> dict[str, Any]:
     """Return Pydantic's ``FieldInfo`` for each field of a model, by name.
 
     Only fields are stored, so this raises ``TypeError`` if the model can hold any other state.
@@ -525,6 +525,14 @@ def _single_valued_fields(model: Any) -> dict[str, Any]:
         for attribute in _attributes_of(model)
         if _is_single_literal(attribute.kind)
     }
+
+
+def tag_enum(record: Any, tag_field: str) -> type[Enum] | None:
+    """Return the enum of a model's discriminator, as in ``Literal[Kind.CARD]``; None for any other tag."""
+    if not is_model(record):
+        return None
+    tag = _single_valued_fields(record)[tag_field]
+    return type(tag) if isinstance(tag, Enum) else None
 
 
 def _find_discriminator(models: list[Any]) -> str | None:

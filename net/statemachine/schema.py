@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
+from .enums import enum_problem, has_numbered_enum
 from .layout import EVENTS, SCHEMAS, TIMERS, is_field
 from .shape import INT_KEY, TABLE, UNION, VERSION_MAX, Shape
 
@@ -58,8 +59,8 @@ class Contents(msgspec.Struct, array_like=True):
 class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """The version and the types of a class. Classes with equal schemas can serve the same state.
 
-    Only the active schema has the attributes from ``stored`` on, which take no part in comparisons.
-    ``stored`` has an entry for each field, including hidden ones, and for ``layout.EVENTS`` and
+    Only the active schema has the attributes from ``stored`` to ``conversions_of``, which take no part in
+    comparisons. ``stored`` has an entry for each field, including hidden ones, and for ``layout.EVENTS`` and
     ``layout.TIMERS`` while they need conversions.
     """
 
@@ -77,13 +78,23 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     exported: Contents | None = None  # only in an export, so that an import is checked before it has rows
     #: ``Definition.conversions_of`` for all classes so far, because a class may drop its conversions.
     conversions_of: dict[str, Conversions] = {}
+    #: By command: the type of its result if that contains an enum, because results are stored for retries.
+    results: dict[str, Shape] = {}
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Schema) and self._declared_attributes() == other._declared_attributes()
 
     def _declared_attributes(self) -> tuple[object, ...]:
         """Return the attributes that come from the class, and not from the history of the stored state."""
-        return self.version, self.fields, self.conversions, self.formerly, self.events, self.commands
+        return (
+            self.version,
+            self.fields,
+            self.conversions,
+            self.formerly,
+            self.events,
+            self.commands,
+            self.results,
+        )
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -124,6 +135,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
 
     def _top_level_shapes(self) -> Iterator[Shape]:
         """Yield the shapes of all fields, events, commands and migrations, both declared and stored."""
+        yield from self.results.values()
         for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
             yield from shapes.values()
         for stored in self.stored.values():
@@ -335,10 +347,22 @@ class Merger:
         Raises:
             Mismatch: Such values cannot be read.
         """
+        problem = enum_problem(path, stored, declared)
+        if problem:
+            raise Mismatch(problem)
+        return self._merge(path, stored, declared, can_hide=can_hide)
+
+    def _merge(self, path: str, stored: Shape, declared: Shape, *, can_hide: bool) -> Shape:
+        """Do the work of ``merge`` for one level, once the members of all enums have been compared."""
+        _check_numbers_stay_numbers(path, stored, declared)
         # A stored value may be of any alternative of a union, so ``declared`` must read each of them.
         # With a conversion, that is left to the user's function; see below.
         if stored.kind == UNION and not declared.conversions:
             return self._merge_each_alternative(path, stored, declared, can_hide=can_hide)
+        return self._merge_alternative(path, stored, declared, can_hide=can_hide)
+
+    def _merge_alternative(self, path: str, stored: Shape, declared: Shape, *, can_hide: bool) -> Shape:
+        """Like ``_merge``, for a ``stored`` shape that need not be split into alternatives."""
         if stored.kind == TABLE and declared.kind != TABLE:
             # Not even a conversion can turn the many rows of a table into one value.
             raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {declared.kind}")
@@ -353,7 +377,11 @@ class Merger:
         refers_to_same_record = stored.levels == declared.levels
         if not is_kind_readable or not refers_to_same_record:
             raise Mismatch(f"{path} is stored as {stored.kind}, but the class declares {declared.kind}")
-        return self._merge_parts(path, stored, declared, can_hide=can_hide)
+        merged = self._merge_parts(path, stored, declared, can_hide=can_hide)
+        if stored.flag_bits & ~declared.flag_bits:
+            raise Mismatch(f"{path} is stored as a Flag, but the class does not allow all its combinations")
+        # A ``Literal`` has no names. Keep the stored ones, because a later class may have the enum again.
+        return replace(merged, members=declared.members or stored.members)
 
     def _merge_each_alternative(
         self, path: str, stored_union: Shape, declared: Shape, *, can_hide: bool
@@ -365,7 +393,7 @@ class Merger:
         """
         merged = declared
         for alternative in stored_union.parts.values():
-            merged = self.merge(path, alternative, merged, can_hide=can_hide)
+            merged = self._merge_alternative(path, alternative, merged, can_hide=can_hide)
         return merged
 
     def _merge_parts(self, path: str, stored: Shape, declared: Shape, *, can_hide: bool) -> Shape:
@@ -388,7 +416,7 @@ class Merger:
             part_path = f"{path}.{name}"
             if name in declared.parts:
                 can_hide_inside = can_hide and _preserves_hidden_attributes(declared)
-                parts[name] = self.merge(
+                parts[name] = self._merge(
                     part_path, stored_part, declared.parts[name], can_hide=can_hide_inside
                 )
             elif can_hide and _can_be_hidden(stored_part, container=declared):
@@ -423,7 +451,7 @@ class Merger:
         mismatches = []
         for name in _alternatives_to_try(stored, union):
             try:
-                merged = self.merge(path, stored, union.parts[name], can_hide=can_hide)
+                merged = self._merge(path, stored, union.parts[name], can_hide=can_hide)
             except Mismatch as mismatch:
                 mismatches.append(mismatch)
             else:
@@ -432,6 +460,18 @@ class Merger:
             raise mismatches[0]
         # No alternative was tried, which happens only for None.
         raise Mismatch(f"{path} is stored as none, but the class does not allow it")
+
+
+def _check_numbers_stay_numbers(path: str, stored: Shape, declared: Shape) -> None:
+    """Raise ``Mismatch`` if a number becomes a union such as ``float | Level``, which reads 1 as a ``Level``.
+
+    A stored float may be such an integer too.
+    """
+    if declared.kind != UNION or has_numbered_enum(stored):
+        return
+    is_number = any(old.kind.startswith(("int", "float")) for old in stored.alternatives())
+    if is_number and any(has_numbered_enum(new) and not new.conversions for new in declared.alternatives()):
+        raise Mismatch(f"{path} is stored as a number, but the class would read an integer as an enum")
 
 
 def _alternatives_to_try(stored: Shape, union: Shape) -> list[str]:

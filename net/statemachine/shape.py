@@ -8,14 +8,15 @@ If a record is stored as an array, the keys of its ``parts`` have the form "POSI
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import KEEP, Enum, Flag
 from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict, replace
 
-from .codec import encode
-from .models import type_info
+from .codec import check_times, encode
+from .models import tag_enum, type_info
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
@@ -24,6 +25,7 @@ UNION: Final = "union"
 INT_KEY: Final = "int key"
 #: The highest version of a state machine.
 VERSION_MAX: Final = 2**31 - 1
+_STORABLE_BITS: Final = 2**64 - 1
 
 # The *form* of plain data is what tells the alternatives of a union apart. All others have the form "text".
 _FORM_OF_TYPE: Final[Mapping[type, str]] = {
@@ -80,6 +82,9 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
+    # These describe an enum. An earlier build ignores and omits them.
+    members: dict[str, str] = {}  # the ``repr`` of each value by name, with aliases; also of a record's tag
+    flag_bits: int = 0  # of a ``Flag``: the bits that a value may combine
 
     @property
     def is_record(self) -> bool:
@@ -102,6 +107,10 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
             return key
         _position, _, name = key.partition(":")
         return name
+
+    def alternatives(self) -> list[Shape]:
+        """Return the alternatives of a union. Any other shape is its own only alternative."""
+        return list(self.parts.values()) if self.kind == UNION else [self]
 
     def nested(self) -> Iterator[Shape]:
         """Yield this shape and all of its parts, at every level."""
@@ -213,7 +222,8 @@ class _ShapeBuilder(msgspec.Struct):
         if is_record:
             return self._record_shape(info, (*outer_records, info))
         if isinstance(info, types.EnumType):
-            return _enum_shape([member.value for member in info.cls])
+            shape = _enum_shape([member.value for member in info.cls])
+            return replace(shape, members=_members(info.cls), flag_bits=_flag_bits(info.cls))
         if isinstance(info, types.LiteralType):
             return _enum_shape(info.values)
         if isinstance(info, types.UnionType):
@@ -263,7 +273,9 @@ class _ShapeBuilder(msgspec.Struct):
             return Shape("record", parts, is_array=is_array)
         # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
         kind = f"record({info.tag_field}={info.tag!r})"
-        return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
+        enum = tag_enum(info.cls, info.tag_field)
+        members = {} if enum is None else _members(enum)
+        return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array, members=members)
 
     def _attribute_shape(self, field: types.Field, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of one attribute of a record: that of its type, plus how it is declared.
@@ -311,6 +323,21 @@ def _enum_shape(values: Iterable[object]) -> Shape:
     return Shape("enum", {repr(value): Shape("value", is_optional=True) for value in values})
 
 
+def _members(enum: type[Enum]) -> dict[str, str]:
+    return {name: repr(member.value) for name, member in enum.__members__.items()}
+
+
+def _flag_bits(enum: Any) -> int:
+    if not issubclass(enum, Flag):
+        return 0
+    if enum._boundary_ is KEEP:  # as in an ``IntFlag``, a value may have bits without a name
+        return _STORABLE_BITS
+    bits = 0
+    for member in enum.__members__.values():
+        bits |= member.value
+    return bits & _STORABLE_BITS
+
+
 def _unparameterized(cls: Any) -> Any:
     """Return ``Box`` for ``Box[int]``, also if it is a Pydantic model. Return any other class unchanged."""
     origin = get_origin(cls)
@@ -325,7 +352,9 @@ def _encoded_default(field: types.Field) -> bytes | None:
     value = field.default_factory() if has_factory else field.default
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
-    return encode(value)
+    data = encode(value)
+    check_times(value, f"the default of {field.name}", is_in_field=True)
+    return data
 
 
 # ---- plain data
@@ -435,6 +464,8 @@ def _matches_alternative(shape: Shape, data: Any) -> bool:
     or "text" for anything else. msgspec allows only one such alternative per form.
     """
     kind, _, _constraints = shape.kind.partition("(")  # as in "int(ge=0)"
+    if shape.flag_bits:
+        return type(data) is int  # a combination of members is not among the parts
     if kind == "enum":
         return repr(data) in shape.parts  # the parts of an enum are named by the ``repr`` of its values
     if kind == "record":

@@ -408,6 +408,13 @@ class TableItems(_RangeView, ItemsView[K, V]):
         return self._is_in_range(item[0]) and super().__contains__(item)
 
 
+def stored_key(table: Table[K, Any], key: K) -> K:
+    """Return ``key`` as the table reads it back, such as a ``datetime`` in UTC. Raises as an insert does."""
+    codec = table._codec.key
+    stored: K = codec.decode(codec.encode_for_insert(key))
+    return stored
+
+
 class ItemCodec:
     """Converts between a ``Table[key, value]`` and the rows of ``group``.
 

@@ -61,7 +61,7 @@ FORBIDDEN_MODULES = {
     "asyncio", "datetime", "os", "secrets", "socket", "subprocess", "threading", "time", "uuid",
 }  # fmt: skip
 #: User state machines store these, so drivers may import them from ``datetime`` and ``uuid``.
-VALUE_TYPES = {"UTC", "UUID", "date", "datetime", "time", "timedelta", "tzinfo"}
+VALUE_TYPES = {"UTC", "UUID", "date", "datetime", "time", "timedelta", "timezone", "tzinfo"}
 FORBIDDEN_TRIO = re.compile(
     r"sleep|sleep_until|move_on_\w+|fail_\w+|current_time|open_\w*stream\w*|open_file|to_thread"
     r"|socket|run_process|serve_\w+|Path"

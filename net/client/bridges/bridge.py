@@ -21,6 +21,7 @@ from tercet.core.errors import TercetError
 from tercet.net.common.task_events import SPREAD_TASK
 from tercet.net.statemachine.declare import command, query
 
+from ...statemachine import hints
 from .trio_thread import Operation, TrioThread
 
 _PLAIN_TYPES: Final = frozenset({str, bytes, int, float, bool, type(None), command, query})
@@ -82,7 +83,7 @@ def bind_task(
     if not callable(task):
         raise TypeError(f"{usage}, but the task in {method}({leading}, task, *args) is {task!r}")
     name = getattr(task, "__name__", "task")
-    signature = inspect.signature(task, follow_wrapped=False)
+    signature = hints.signature(task, follow_wrapped=False)
     try:
         signature.bind(*arguments, *added)
     except TypeError as error:

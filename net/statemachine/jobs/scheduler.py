@@ -24,6 +24,7 @@ from zlib import crc32
 
 from tercet.core.errors import Rejected
 
+from ..table import stored_key
 from .options import LABELS_MAX, STEPS_MAX, JobOptions
 from .rows import GroupRow, Header, JobRow, JobRows, Offer, WorkerRow
 
@@ -104,6 +105,8 @@ class Scheduler(Generic[K]):
             if label not in labels and len(labels) >= LABELS_MAX:
                 raise ValueError(f"the jobs of the group {group!r} can have at most {LABELS_MAX} labels")
 
+        # The queues and timers hold the key as a value, which unlike a key cannot be a local time.
+        key = stored_key(rows.values, key)
         rows.values[key] = value
         header = rows.header.setdefault(0, Header())
         header.last_number += 1
@@ -125,6 +128,7 @@ class Scheduler(Generic[K]):
     def fail(self, key: K, error: str) -> None:
         """Implement ``JobTable.fail``."""
         job = self._rows.jobs[key]
+        key = stored_key(self._rows.jobs, key)
         if job.state != "failed":
             if job.attempt is not None:
                 job.node = self._rows.workers[job.attempt[0]].node
@@ -136,6 +140,7 @@ class Scheduler(Generic[K]):
     def retry(self, key: K) -> None:
         """Implement ``JobTable.retry``."""
         job = self._rows.jobs[key]
+        key = stored_key(self._rows.jobs, key)
         if job.state == "running":
             raise Rejected(f"the job {key!r} is running: wait for its attempt, or mark it as failed first")
         self._leave_state(key, job)

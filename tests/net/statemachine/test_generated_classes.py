@@ -1,7 +1,8 @@
 """Hypothesis generates state machine classes that misbehave, and deploys them to a simulated cluster.
 
 The properties: no member stops, all members have equal rows, a rejected call changes nothing, and a query
-over all fields succeeds after every accepted call.
+over all fields succeeds after every accepted call. An edit of a class is rejected, or keeps the meaning of
+every stored value.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ import tercet
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 
+from tests.support.net.statemachine.edits import EDITS, KEY_PLACES, VALUE_PLACES, WRAPPERS, Edit, deploy_edit
 from tests.support.net.statemachine.harness import Harness, world_for_broken_class
 
 
@@ -297,3 +299,16 @@ def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Relea
 
     assert definition_of(found[0].machine).name == "generated"
     world_for_broken_class(3, found[0].machine, seed).run(test)
+
+
+@pytest.mark.costly
+@settings(max_examples=300)
+@given(EDITS, st.data())
+def test_edit_of_a_class_is_rejected_or_keeps_the_meaning_of_stored_values(
+    edit: Edit, data: st.DataObject
+) -> None:
+    place = data.draw(st.sampled_from(VALUE_PLACES + KEY_PLACES if edit.can_be_key else VALUE_PLACES))
+    wrap = WRAPPERS[
+        data.draw(st.sampled_from(["nothing", "tuple"] if place in KEY_PLACES else list(WRAPPERS)))
+    ]
+    deploy_edit(place, wrap(edit.old), wrap(edit.new), version=data.draw(st.integers(1, 2)))

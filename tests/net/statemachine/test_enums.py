@@ -1,0 +1,136 @@
+"""A stored member of an enum is never read as another one."""
+
+from __future__ import annotations
+
+from dataclasses import make_dataclass
+from enum import Flag, IntEnum, IntFlag, StrEnum
+from typing import Any, Literal
+
+import pydantic
+import pytest
+
+import tercet
+from tercet.net.statemachine import shape
+
+from tests.support.net.statemachine.edits import (
+    KEY_PLACES,
+    LOST,
+    VALUE_PLACES,
+    WRAPPERS,
+    Store,
+    Typed,
+    deploy_edit,
+    enum,
+)
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.releases import Euros, conversion, deploy, release
+
+PLACES = [*VALUE_PLACES, *KEY_PLACES, "job", "job key"]
+
+
+def paid(members: Any, base: Any = IntEnum, name: str = "PAID") -> Typed:
+    kind = enum(members, base)
+    return Typed(kind, kind[name])
+
+
+OLD = paid("NEW PAID")
+INSERTED = paid("NEW CANCELLED PAID")
+REMEDY = "write PAID = 2"
+
+
+def renumber(old: int) -> int:
+    return {1: 1, 2: 3}[old]
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_inserted_member_is_rejected_also_with_an_unrelated_upgrade(place: str) -> None:
+    assert REMEDY in deploy_edit(place, OLD, INSERTED)
+    assert deploy_edit(place, OLD, INSERTED, version=2, upgrade=lambda self, version: None)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_members_can_be_appended_or_renamed(place: str) -> None:
+    assert not deploy_edit(place, OLD, paid("NEW PAID CANCELLED"))
+    assert not deploy_edit(place, OLD, paid("NEW SETTLED", name="SETTLED"))
+    assert not deploy_edit(place, paid("NEW PAID", StrEnum), paid("NEW CANCELLED PAID", StrEnum))
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_nested_enum_is_compared(wrapper: str) -> None:
+    wrap = WRAPPERS[wrapper]
+    assert REMEDY in deploy_edit("item", wrap(OLD), wrap(INSERTED))
+
+
+@pytest.mark.parametrize(("old", "new", "text"), [
+    (OLD, enum("PAID NEW"), "write NEW = 1"),
+    (OLD, enum("NEW CANCELLED SETTLED"), "separate releases"),
+    (paid({"DONE": 2, "PAID": 2}), enum({"DONE": 2, "PAID": 3}), REMEDY),
+    (paid("NEW PAID", Flag), enum("NEW PAID"), "combinations"),
+    (paid("NEW PAID", IntFlag), enum("NEW PAID", Flag), "combinations"),
+    (Typed(int, 1), float | enum("NEW"), "an integer as an enum"),
+    (Typed(float | None, 1), float | enum("NEW") | None, "an integer as an enum"),
+])  # fmt: skip
+def test_edit_that_changes_a_meaning_is_rejected(old: Typed, new: Any, text: str) -> None:
+    assert text in deploy_edit("item", old, Typed(new, LOST))
+
+
+@pytest.mark.parametrize("place", ["field", "item", "timer", "job"])
+def test_conversion_of_the_enum_permits_new_numbers(place: str) -> None:
+    assert not deploy_edit(place, OLD, INSERTED, version=2, convert=conversion(INSERTED.kind, 2, renumber))
+
+
+def test_keys_are_renumbered_by_an_upgrade_and_not_by_a_conversion() -> None:
+    def upgrade(self: Any, version: int) -> None:
+        self.data = {renumber(key): value for key, value in self.former_value("data").items()}
+
+    assert deploy_edit("table key", OLD, INSERTED, version=2, convert=conversion(INSERTED.kind, 2, renumber))
+    assert not deploy_edit("table key", OLD, INSERTED, version=2, upgrade=upgrade)
+
+
+def test_conversion_of_another_class_does_not_permit_new_numbers() -> None:
+    old, new = map(WRAPPERS["dataclass"], (OLD, INSERTED))
+    assert REMEDY in deploy_edit("item", old, new, version=2, convert=conversion(new.kind, 2, dict))
+    union = Typed(INSERTED.kind | Euros, LOST)
+    assert REMEDY in deploy_edit("item", OLD, union, version=2, convert=conversion(Euros, 2, dict))
+
+
+def test_enum_of_a_discriminator_is_compared() -> None:
+    def models(typed: Typed) -> Typed:
+        union: Any = None
+        for member in typed.kind:
+            model = pydantic.create_model(member.name, kind=(Literal[member], member))
+            union |= model
+        return Typed(union, model())
+
+    assert REMEDY in deploy_edit("item", models(OLD), models(INSERTED))
+
+
+def test_enum_in_the_result_of_a_command_is_compared() -> None:
+    def shop(typed: Typed, **options: Any) -> Any:
+        def pay(self: Any) -> Any: ...
+
+        pay.__annotations__["return"] = make_dataclass("Receipt", [("state", typed.kind)])
+        return release({}, pay=tercet.command(pay), **options)
+
+    harness = Harness(shop(OLD))
+    assert "the result of pay.state" in harness.deploy(shop(INSERTED))
+    deploy(harness, shop(INSERTED, version=2, convert=conversion(INSERTED.kind, 2, renumber)))
+
+
+def test_names_outlast_a_release_with_a_literal() -> None:
+    harness = Harness(Store("item", OLD).machine)
+    deploy(harness, Store("item", Typed(Literal[1, 2], 2)).machine)
+    assert REMEDY in harness.deploy(Store("item", INSERTED).machine)
+
+
+@pytest.mark.parametrize("place", ["item", "timer", "event"])
+def test_schema_of_an_earlier_build_loads_and_gains_the_names(place: str) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shape, "_members", lambda enum: {})
+        earlier = Store(place, OLD)
+        harness = Harness(earlier.machine)
+    assert earlier.write(harness) is None
+    current = Store(place, OLD)
+    deploy(harness, current.machine)
+    assert REMEDY in harness.why_unreadable(Store(place, INSERTED).machine)
+    assert current.read(harness, earlier) == [OLD.value]
