@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from tercet.core.command import ApplyResult
-from tercet.core.errors import TercetError
 from tercet.core.machine_rows import MachineRows, Writes
 from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
 from tercet.net.client.rpc.batcher import Target, _Batch
@@ -89,17 +88,16 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
 
 async def _send_without_session(
     self: CommandSender, command: Target, arguments: str, session_id: int, sequence: int,
-    deadline: float, unknown_outcome: TercetError | None, batch: bool,
+    deadline: float, batch: bool,
 ) -> Any:  # fmt: skip
     """Send the retry of a command with an unknown outcome without its session."""
     return await _send(
         self,
         command,
         arguments,
-        0 if unknown_outcome else session_id,
+        0 if sequence in self._unknown_outcomes else session_id,
         sequence,
         deadline,
-        unknown_outcome,
         batch,
     )
 

@@ -325,11 +325,8 @@ class GrpcConnection(GrpcChannel):
 
     def _handle_late_data(self, call: Call) -> None:
         """Continue a hedged call with its first attempt, and return to this member if it was only slow."""
-        hedge = self._hedges[call]
-        hedge.scope.cancel()
+        self._hedges[call].scope.cancel()
         self.usable = self.usable or self._try_resume()
-        if len(call.messages) == 1:
-            call.put(hedge.reconcile(call.take()))
 
     def _report_cluster_id(self, call: Call) -> None:
         """Call ``_on_cluster_id`` if the call's newest message has a cluster ID."""
@@ -510,7 +507,7 @@ class GrpcConnection(GrpcChannel):
             await trio.lowlevel.checkpoint_if_cancelled()  # both responses may arrive together
             del self._probed[call]  # this response says nothing about the connection's round trip
             if error is None:
-                call.put(hedge.reconcile(response))
+                call.put(response)
             self._reset_call(call, error)
 
     def _query_leader(self) -> None:

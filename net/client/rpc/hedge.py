@@ -4,7 +4,8 @@ A client cannot tell a failed member from a slow one. So it sends a copy of an o
 member, and the call gets the response that arrives first. Only requests that are safe to repeat are hedged.
 
 Once two copies of a write exist, the rejection of one says nothing about the other. The call then ends with
-an unknown outcome.
+an unknown outcome. A response is passed on unchanged: for a command, ``CommandSender`` counts the other copy
+as an attempt with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -14,9 +15,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 import trio
-from google.protobuf.message import DecodeError
 
-from tercet.core.rpc_errors import TIMEOUT, Status
 from tercet.core.wire.grpc import parse_timeout
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.deadlines import TIMEOUT_HEADER
@@ -48,14 +47,20 @@ class SentRequest(NamedTuple):
         return inf if timeout is None else self.started_at + parse_timeout(timeout)
 
     @property
-    def is_command(self) -> bool:
-        """Whether it has commands of a session, which the cluster applies at most once."""
+    def sequences(self) -> list[int]:
+        """The sequence numbers of its commands; empty if it has no session."""
         if self.path == CALL:
-            return rpc.CallRequest.FromString(self.message).HasField("session")
+            return list(rpc.CallRequest.FromString(self.message).session.sequences)
         if self.path == CALL_MANY:
             batch = rpc.CallManyRequest.FromString(self.message)
-            return any(group.HasField("session") for group in (*batch.calls, *batch.calls_with_options))
-        return False
+            groups = (*batch.calls, *batch.calls_with_options)
+            return [sequence for group in groups for sequence in group.session.sequences]
+        return []
+
+    @property
+    def is_command(self) -> bool:
+        """Whether it has commands of a session, which the cluster applies at most once."""
+        return bool(self.sequences)
 
     @property
     def is_of_session(self) -> bool:
@@ -75,27 +80,3 @@ class Hedge:
     request: SentRequest
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)  # of the task that sends it
     has_sent_write: bool = False  # so either copy may take effect
-
-    def reconcile(self, response: bytes) -> bytes:
-        """Return a response that holds for both copies: one may run a command that the other has skipped."""
-        if not self.has_sent_write or self.request.path not in COMMAND_PATHS:
-            return response
-        message: rpc.CallResponse | rpc.CallManyResponse
-        try:
-            if self.request.path == CALL:
-                message = rpc.CallResponse.FromString(response)
-                failures = [message.failure]
-            else:
-                message = rpc.CallManyResponse.FromString(response)
-                failures = [failure for group in message.groups for failure in group.failures]
-        except DecodeError:
-            return response  # the caller reports it
-        for failure in failures:
-            if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
-                # The other copy may have run, so the command must not be sent again in a new session.
-                failure.cause = rpc.CallFailure.RESULT_DROPPED
-                failure.code = Status.UNKNOWN  # a member that has dropped a result sends ABORTED
-            elif failure.code == Status.RESOURCE_EXHAUSTED:
-                failure.code = TIMEOUT.code
-                failure.message = TIMEOUT.message
-        return message.SerializeToString()

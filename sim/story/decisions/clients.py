@@ -222,7 +222,6 @@ def _command_retry(
     session_id: int,
     sequence: int,
     deadline: float,
-    unknown_outcome: Exception | None,
     batch: bool,
 ) -> Description:
     """Describe a command that the client sends again after an attempt with an unknown outcome."""
@@ -232,12 +231,13 @@ def _command_retry(
         objects.append(ObjectId.session(session_id))
     session = session_id or "(none)"
     call = f"{machine}.{method} {arguments[:_ARGUMENT_CHARS]} as call {sequence} of session {session}"
+    unknown_outcome = sender._unknown_outcomes.get(sequence)
     if unknown_outcome is not None:
         log.add("retries {} after an unknown outcome: {}", call, unknown_outcome, about=objects)
     outcome = yield
     if unknown_outcome is None and not outcome.error:
-        # The method may also have retried by itself. It then returns the error of that attempt.
-        _response, attempt_error = outcome.value
+        # The method may also have retried by itself.
+        attempt_error = sender._unknown_outcomes.get(sequence)
         if attempt_error is not None:
             log.add("has retried {} after an unknown outcome: {}", call, attempt_error, about=objects)
 

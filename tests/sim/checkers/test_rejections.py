@@ -37,7 +37,7 @@ async def _send_and_forget_attempt(self: CommandSender, *arguments: Any) -> obje
     command, text, number, sequence, *_ = arguments
     with suppress(ConnectionLost):
         await self._attempt(command, text, None, number, sequence)
-    return await self._attempt(command, text, None, number, sequence), None
+    return await self._attempt(command, text, None, number, sequence)
 
 
 @pytest.mark.costly

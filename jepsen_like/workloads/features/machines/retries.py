@@ -347,9 +347,6 @@ def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> 
 
 def _is_expiry(failure: rpc.CallFailure) -> bool:
     """Return whether the cluster has failed a call because its session has expired."""
-    if failure.cause == rpc.CallFailure.RESULT_DROPPED:
-        # ``Hedge.reconcile`` gives this cause to the expiry of a hedged request, with a code of its own.
-        return failure.code == Status.UNKNOWN
     return failure.cause == rpc.CallFailure.SESSION_EXPIRED
 
 
@@ -407,23 +404,13 @@ class _CallsWithIdempotencyKeys:
         result = await _enter_with_key(self.feature, arguments)
         if result is None:
             exceeds_row_limit = arguments.size > sessions.ROW_BYTES_MAX
-            if exceeds_row_limit or is_lowered_in_this_run(idempotency.OUTCOME_BYTES_MAX):
-                return  # the cluster may remember the key without its result
-            # If the client has hedged the call, its session may have expired or dropped the result.
-            result = await self._resend_without_session(arguments)
+            may_drop = exceeds_row_limit or is_lowered_in_this_run(idempotency.OUTCOME_BYTES_MAX)
+            self.feature.check(may_drop, "an idempotency key has lost its outcome below its limits")
+            return
         what = "the result for an idempotency key"
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
         if result.previous_run is not None:  # the state machine has seen this token before
             await self._check_second_run_is_justified(result.previous_run, result.run)
-
-    async def _resend_without_session(self, arguments: _EnterArguments) -> _EnterResult:
-        """Repeat a call so that only its idempotency key identifies it, and check that it has a result."""
-        request = _enter_request(arguments, idempotency_key=str(arguments.token))
-        response = await retry_if_unknown(partial(_send_enter, self.feature, request))
-        is_dropped = response.failure.cause == rpc.CallFailure.RESULT_DROPPED
-        self.feature.check(not is_dropped, "an idempotency key has lost its outcome below its limits")
-        self.feature.check(bool(response.result), f"a call with an idempotency key got {response}")
-        return _enter_result_in(response)
 
     async def _check_second_run_is_justified(self, first: _Execution, second: _Execution) -> None:
         """Check that the cluster may have forgotten the key of a call between two runs of that call."""
@@ -436,7 +423,7 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
     """Call ``Gate.enter`` through the public client, with its token as the idempotency key.
 
     Returns:
-        The result, or None if the key, or the session of a hedged call, no longer has the outcome.
+        The result, or None if the key no longer has the outcome.
     """
 
     async def enter() -> Any:
@@ -446,7 +433,7 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
                 Gate.enter, arguments.token, arguments.size, idempotency_key=str(arguments.token)
             )
         except SessionExpired as error:
-            # After a retry, the error reveals nothing about the key, so the caller repeats the call.
+            # After a retry or a hedge, the error reveals nothing about the key, so the caller repeats it.
             client_has_retried = error.__cause__ is not None  # the cause is the earlier attempt's error
             if client_has_retried:
                 raise

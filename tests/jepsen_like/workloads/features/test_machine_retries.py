@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tercet.core.rpc_errors import Status
-from tercet.core.wire.proto.machines_pb2 import CallFailure, CallResponse
+from tercet.core.wire.proto.machines_pb2 import CallFailure
 from tercet.jepsen_like.history.format import Header
 from tercet.jepsen_like.real.load import RealClientContext
 from tercet.jepsen_like.workloads.features.base import Anomaly, FeatureClient
@@ -16,8 +16,6 @@ from tercet.jepsen_like.workloads.features.machines import retries
 from tercet.jepsen_like.workloads.features.machines.requests import auth_status
 from tercet.jepsen_like.workloads.recorder import Recorder
 from tercet.net.client.rpc import RpcClient
-from tercet.net.client.rpc.batcher import CALL
-from tercet.net.client.rpc.hedge import Hedge, SentRequest
 from tercet.net.statemachine import idempotency, sessions
 from tercet.net.statemachine.definition import definition_of
 
@@ -52,7 +50,7 @@ async def test_hedged_call_that_its_session_has_forgotten_is_no_anomaly(
         proxy.requests.clear()
         proxy.inject("Call", apply_without_response)
         await calls.send_random_calls(count=1)
-        first, hedge, _without_session = proxy.requests["Call"]
+        first, hedge, _repetition = proxy.requests["Call"]
         assert hedge.messages == first.messages
 
 
@@ -79,10 +77,7 @@ async def test_hedged_batch_of_an_expired_session_is_no_anomaly(
         assert len(proxy.requests["CallMany"]) == 2
 
 
-@pytest.mark.parametrize("is_hedged", [False, True])
 @pytest.mark.parametrize("cause", ["SESSION_EXPIRED", "RESULT_DROPPED"])
-def test_expiry_is_recognized_without_its_message(cause: str, is_hedged: bool) -> None:
+def test_expiry_is_recognized_without_its_message(cause: str) -> None:
     sent = CallFailure(code=Status.ABORTED, cause=CallFailure.Cause.Value(cause), message="reworded")
-    hedge = Hedge(SentRequest(CALL, b"", (), started_at=0.0), has_sent_write=is_hedged)
-    received = CallResponse.FromString(hedge.reconcile(CallResponse(failure=sent).SerializeToString()))
-    assert retries._is_expiry(received.failure) == (cause == "SESSION_EXPIRED")
+    assert retries._is_expiry(sent) == (cause == "SESSION_EXPIRED")

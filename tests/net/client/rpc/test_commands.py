@@ -28,6 +28,7 @@ from tercet.net.client.rpc.errors import (
 )
 from tercet.net.client.rpc.retry import RETRY_SECONDS
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.errors import RESPONSE_FULL
 
 from tests.support.net.client.proxy import (
     Fault,
@@ -299,25 +300,78 @@ async def test_hedge_of_a_command_goes_to_a_member_with_a_leader(proxy: Proxy) -
             assert rpc.MemberListRequest.FromString(proxy.requests["MemberList"][-1].messages[0]).linearizable
 
 
-@pytest.mark.parametrize("responding_copy", ["first", "hedge"])
-@with_counter
-async def test_failure_of_one_copy_does_not_prove_that_a_hedged_command_has_not_run(
-    proxy: Proxy, responding_copy: str
-) -> None:
-    async def call_with(response: Fault) -> str | CallFailure:
-        async with proxy.client() as client:
-            proxy.inject("MemberList", hang)
-            if responding_copy == "first":
-                proxy.inject("Call", after(3, response), hang)
-            else:
-                proxy.inject("Call", hang, response)
-            try:
-                return await client.commands.call(ADD, "")
-            finally:
-                assert proxy.hosts("Call") == "ab"
+with_either_copy = pytest.mark.parametrize("responding_copy", ["first", "hedge"])
 
-    await proxy.direct.commands.call(ADD, "")  # waits for the activation of the machine
-    with pytest.raises(SessionExpired):
-        await call_with(EXPIRED)
-    no_space = respond(CallResponse(failure=CallFailure(code=rpc_errors.Status.RESOURCE_EXHAUSTED)))
-    assert await call_with(no_space) == CallFailure(code=TIMEOUT.code, message=TIMEOUT.message)
+
+async def respond_to_one_copy(proxy: Proxy, responding_copy: str, response: Fault) -> None:
+    """Make the client hedge its next command, and leave the other copy without a response."""
+    await proxy.direct.commands.call(CLEAR, "")  # waits for the activation of the machine
+    proxy.inject("MemberList", hang)
+    if responding_copy == "first":
+        proxy.inject("Call", after(3, response), hang)
+    else:
+        proxy.inject("Call", hang, response)
+
+
+@with_either_copy
+@with_and_without_batches
+@with_counter
+async def test_hedged_command_is_not_repeated_in_a_new_session(
+    proxy: Proxy, responding_copy: str, batch: bool
+) -> None:
+    async with proxy.client() as client:
+        await respond_to_one_copy(proxy, responding_copy, EXPIRED)
+        with pytest.raises(SessionExpired):
+            await client.commands.call(ADD, "", batch=batch)
+        assert proxy.hosts("Call") == "ab"
+
+
+@with_either_copy
+@pytest.mark.parametrize("reason", [NOT_STARTED.message, RESPONSE_FULL.message], ids=["late", "full"])
+@with_counter
+async def test_command_that_one_copy_has_skipped_is_retried_and_never_rejected(
+    proxy: Proxy, responding_copy: str, reason: str
+) -> None:
+    skipped = respond(CallResponse(failure=CallFailure(code=NOT_STARTED.code, message=reason)))
+    async with proxy.client() as client:
+        await respond_to_one_copy(proxy, responding_copy, skipped)
+        assert await client.commands.call(ADD, "") == "1"
+        first, hedge, retry = sent(proxy)
+        assert first.session == hedge.session == retry.session
+    async with proxy.client() as client:
+        await respond_to_one_copy(proxy, responding_copy, skipped)
+        proxy.always("Call", PERMISSION_DENIED)
+        with pytest.raises(OutcomeUnknown):
+            await client.commands.call(ADD, "")
+
+
+@with_counter
+async def test_failure_that_the_session_stores_holds_for_both_copies(proxy: Proxy) -> None:
+    no_space = CallFailure(code=rpc_errors.NO_SPACE.code, message=rpc_errors.NO_SPACE.message)
+    async with proxy.client() as client:
+        await respond_to_one_copy(proxy, "hedge", respond(CallResponse(failure=no_space)))
+        assert await client.commands.call(ADD, "") == no_space
+
+
+@pytest.mark.parametrize("options", [None, CallRequest(idempotency_key="k")], ids=["plain", "options"])
+@with_counter
+async def test_rejected_hedge_leaves_each_outcome_of_its_batch_unknown(
+    proxy: Proxy, options: CallRequest | None
+) -> None:
+    async def call(command: Target) -> None:
+        with pytest.raises(OutcomeUnknown):
+            await client.commands.call(command, "", options)
+
+    async with proxy.client() as client, trio.open_nursery() as nursery:
+        await client.commands.call(ADD, "")
+        proxy.inject("Call", after(0.1))
+        proxy.inject("CallMany", hang)
+        proxy.always("Call", PERMISSION_DENIED)
+        proxy.always("CallMany", PERMISSION_DENIED)
+        nursery.start_soon(client.commands.call, ADD, "")  # the batch forms behind this call
+        await trio.sleep(0.01)
+        nursery.start_soon(call, ADD)
+        nursery.start_soon(call, CLEAR)
+        await trio.sleep(0.2)
+        proxy.links[0].silence(10)
+    assert proxy.hosts("CallMany").startswith("ab")
