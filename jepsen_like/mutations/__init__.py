@@ -16,6 +16,7 @@ from . import (
     deferred_work,
     drivers,
     health,
+    jobs,
     lease_auth,
     liveness,
     locks,
@@ -42,7 +43,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread,
+        deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread, jobs,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -53,6 +53,8 @@ VISIBLE_KNOBS: Final[Mapping[str, Knob]] = MappingProxyType({
     "idempotency.keys_max": Knob((2, 3), "net.statemachine.idempotency.KEYS_MAX"),
     "idempotency.outcome_bytes_max": Knob((400,), "net.statemachine.idempotency.OUTCOME_BYTES_MAX"),
     "idempotency.retention_seconds": Knob((1, 2), "net.statemachine.idempotency.RETENTION_SECONDS"),
+    "jobs.per_page": Knob((2,), "net.statemachine.jobs.rows._JOBS_PER_PAGE"),
+    "jobs.steps_max": Knob((1, 2), "net.statemachine.jobs.options.STEPS_MAX"),
     "machines.events_max": Knob((24,), "net.statemachine.layout.EVENTS_MAX"),
     "lifecycle.rows_max": Knob((7, 16), "net.statemachine.lifecycle.ROWS_MAX"),
     "sessions.commands_per_session_max": Knob((4,), "net.statemachine.sessions.COMMANDS_PER_SESSION_MAX"),

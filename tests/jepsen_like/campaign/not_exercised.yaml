@@ -26,10 +26,6 @@ Not exercised yet; members in a campaign start from a list of peers: >
   --discovery-insecure-skip-tls-verify --discovery-insecure-transport --discovery-key --discovery-password
   --discovery-proxy --discovery-srv --discovery-srv-name --discovery-token --discovery-user
 
-Not exercised yet; no workload has a job table: >
-  /tercetpb.Machines/Attempts Client.work Attempt.check Attempt.conditions Attempt.end
-  Attempt.exclusive_seconds Attempt.fenced_call Attempt.is_held
-
 Not exercised yet; a campaign has no TLS: >
   --auto-tls --cert-file --cipher-suites --client-cert-allowed-cn --client-cert-allowed-hostname
   --client-cert-auth --client-cert-file --client-crl-file --client-key-file --key-file --peer-auto-tls
@@ -59,4 +55,4 @@ Not exercised yet: >
   connect_sync
 
 It only raises TypeError: >
-  SyncClient.spread SyncClient.work
+  Attempt.conditions Attempt.is_held SyncClient.spread SyncClient.work

@@ -28,8 +28,9 @@ PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 
 #: The operations that no workload can use, by class or by full name, with the reason.
 EXEMPT = {
-    "Attempt": "No workload has a job table yet.",
-    "Client.work": "No workload has a job table yet.",
+    "Attempt.end": "Only the worker calls it.",
+    "Attempt.fenced_call": "Only the writes of Client call it.",
+    "Attempt.is_held": "It only raises TypeError.",
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",
@@ -38,7 +39,7 @@ EXEMPT = {
 #: The workloads that use the public client. A run has those of one row.
 WORKLOAD_ROWS = (
     ("client-api", "client-transactions", "client-leases", "watchers"),
-    ("election", "semaphore", "barriers", "registries"),
+    ("election", "semaphore", "barriers", "registries", "jobs"),
     ("lock", "queues", "spread", "machine-client", "members"),
 )
 

@@ -123,6 +123,15 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "spread-settles-early": SearchHint("all", (3,), "spread"),
         "spread-ignores-fitness": SearchHint("all", (3,), "spread"),
         "spread-ignores-deletion": SearchHint("all", (3,), "spread-table"),
+        "job-lost-on-failure": SearchHint("all", (3,), "jobs"),
+        "job-finishes-twice": SearchHint("all", (3,), "jobs"),
+        "job-stale-attempt-writes": SearchHint("all", (3,), "jobs"),
+        "job-frees-place-early": SearchHint("all", (3,), "jobs"),
+        "job-exceeds-slots": SearchHint("all", (3,), "jobs"),
+        "job-overtakes-retry": SearchHint("all", (3,), "jobs"),
+        "job-ignores-priority": SearchHint("all", (3,), "jobs"),
+        "job-waits-beside-slot": SearchHint("all", (3,), "jobs"),
+        "job-keeps-lost-worker": SearchHint("all", (3,), "jobs"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
         "snapshot-ahead-of-metadata": SearchHint(
             "scenarios:left-behind", (3,), "register", knobs={"backend.thread_delay_ms": 200}

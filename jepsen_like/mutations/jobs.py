@@ -1,0 +1,122 @@
+"""Planted bugs in job tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from tercet.net.server.machines.leader import Leader
+from tercet.net.statemachine.evaluator import call_runner
+from tercet.net.statemachine.evaluator.job_runner import JobRunner
+from tercet.net.statemachine.jobs.rows import GroupRow, JobRow, WorkerRow
+from tercet.net.statemachine.jobs.scheduler import Ending, Scheduler
+
+from .mutation import Mutation, replaced
+
+_delete = Scheduler.delete
+_end_attempt = Scheduler.end_attempt
+_join = Scheduler.join
+_next_in_group = Scheduler._next_in_group
+
+
+def _mistaking(actual: Ending, assumed: Ending) -> Callable[..., None]:
+    def end_attempt(self: Scheduler[Any], worker: int, token: int, ending: Ending, error: str = "") -> None:
+        _end_attempt(self, worker, token, assumed if ending is actual else ending, error)
+
+    return end_attempt
+
+
+def _delete_and_free_place(self: Scheduler[Any], key: object) -> None:
+    self._own_attempt = self._rows.jobs[key].attempt
+    _delete(self, key)
+
+
+def _join_with_extra_slot(self: Scheduler[Any], worker_id: int, worker: WorkerRow) -> None:
+    _join(self, worker_id, replace(worker, slots=worker.slots + 1))
+
+
+def _next_despite_retries(self: Scheduler[Any], name: str, group: GroupRow) -> object:
+    return _next_in_group(self, name, replace(group, scheduled_retries=0))
+
+
+def _page_without_priority(job: JobRow) -> object:
+    return job.label, job.group, job.attempts > 0, 0, job.number
+
+
+MUTATIONS = (
+    Mutation(
+        "job-lost-on-failure",
+        "planted",
+        "A failed attempt deletes its job.",
+        "a task that fails, or a lost worker",
+        partial(replaced, Scheduler, "end_attempt", _mistaking(Ending.FAILED, Ending.FINISHED)),
+        world="simulated",
+    ),
+    Mutation(
+        "job-finishes-twice",
+        "planted",
+        "The return of a task makes its job ready again.",
+        "a task that returns",
+        partial(replaced, Scheduler, "end_attempt", _mistaking(Ending.FINISHED, Ending.NOT_STARTED)),
+        world="simulated",
+    ),
+    Mutation(
+        "job-stale-attempt-writes",
+        "planted",
+        "The leader does not check the attempt of a command.",
+        "a command that arrives after its attempt has ended",
+        partial(replaced, call_runner, "_is_running", lambda *_: True),
+        world="simulated",
+    ),
+    Mutation(
+        "job-frees-place-early",
+        "planted",
+        "A deleted job leaves its group before its task has ended.",
+        "a slow cleanup after a deletion",
+        partial(replaced, Scheduler, "delete", _delete_and_free_place),
+        world="simulated",
+    ),
+    Mutation(
+        "job-exceeds-slots",
+        "planted",
+        "A worker gets one job more than it has slots.",
+        "a backlog",
+        partial(replaced, Scheduler, "join", _join_with_extra_slot),
+        world="simulated",
+    ),
+    Mutation(
+        "job-overtakes-retry",
+        "planted",
+        "A group with a limit of 1 does not wait for a retry.",
+        "a failed attempt in such a group",
+        partial(replaced, Scheduler, "_next_in_group", _next_despite_retries),
+        world="simulated",
+    ),
+    Mutation(
+        "job-ignores-priority",
+        "planted",
+        "Ready jobs start in the order of their arrival.",
+        "a backlog with several priorities",
+        partial(replaced, JobRow, "page_key", property(_page_without_priority)),
+        world="simulated",
+    ),
+    Mutation(
+        "job-waits-beside-slot",
+        "planted",
+        "The leader assigns no job when a slot becomes free.",
+        "a backlog",
+        partial(replaced, JobRunner, "_has_changed", lambda *_: False),
+        world="simulated",
+    ),
+    Mutation(
+        "job-keeps-lost-worker",
+        "planted",
+        "A worker keeps its jobs after its lease has ended.",
+        "an outage of a worker",
+        partial(replaced, Leader, "_find_lost_workers", lambda _: None),
+        world="simulated",
+    ),
+)
