@@ -1,4 +1,4 @@
-"""What happens to the tasks of ``Client.spread``, as values for logs, metrics and simulated runs."""
+"""What happens to the tasks of ``spread`` and ``work``, as values for logs, metrics and simulated runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 #: The name of the block and the key. It is set in each task, on Trio or asyncio, and inherited by its child
 #: tasks. A search aims at their awaits, and a story follows their calls.
-SPREAD_TASK: Final = ContextVar[tuple[str, str] | None]("spread_task", default=None)
+CURRENT_TASK: Final = ContextVar[tuple[str, str] | None]("current_task", default=None)
 
 
 class Reason(StrEnum):
@@ -30,19 +30,30 @@ class TaskEvent(NamedTuple):
     """A task has started or ended on ``node``, or a key has moved to it."""
 
     kind: Literal["start", "end", "move"]
-    block: str  # the name of the block
+    block: str  # the name of the block, or of the job table
     node: str
-    key: Any  # a listed key, or that of a row
+    key: Any  # a listed key, or that of a row or a job
     token: int
-    reason: Reason | None = None  # None for a start
+    reason: Reason | None = None  # None for a start, and for a job's task that was cancelled
     previous_node: str | None = None  # only for a move
     errors: tuple[str, ...] = ()  # the class names of the exceptions, only for a failure
+    attempt: int = 0  # of a job, from 1; 0 for a task of ``spread``
+
+    @property
+    def may_follow_lost_lease(self) -> bool:
+        """Whether this node may be taking over from one that still runs the task."""
+        if self.kind == "move":
+            return self.reason is Reason.LEASE_ENDED
+        return self.kind == "start" and self.attempt > 1
 
     def __str__(self) -> str:
         key = f"{self.key!r} in spread {self.block!r}"
+        task = f"the task of {key}"
+        if self.attempt:
+            task = f"attempt {self.attempt} of job {self.key!r} in {self.block}"
         if self.kind == "start":
-            return f"the task of {key} starts on {self.node} with token {self.token}"
+            return f"{task} starts on {self.node} with token {self.token}"
         if self.kind == "end":
             cause = f" with {', '.join(self.errors)}" if self.errors else ""
-            return f"the task of {key} has ended on {self.node}: {self.reason}{cause}"
+            return f"{task} has ended on {self.node}: {self.reason or 'cancelled'}{cause}"
         return f"{key} has moved from {self.previous_node} to {self.node}: {self.reason}"

@@ -231,7 +231,7 @@ class ObjectId(NamedTuple):
 
     @classmethod
     def task(cls, block: str, key: str) -> ObjectId:
-        """All runs of the task of a key in a block of ``spread``, on any node."""
+        """All runs of the task of a key in a block of ``spread`` or in a job table, on any node."""
         return cls(ObjectKind.TASK, key, host=block)
 
     @classmethod

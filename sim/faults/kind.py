@@ -47,7 +47,7 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
         event: "send", "receive", "write", "sync", a failpoint or another coverage mark such as "log
             truncated". "" starts the fault at ``at``, and leaves the remaining fields unused. "call" is right
             before a request to an embedded member starts, and "return" right before its result arrives.
-            "await" is right after a task of ``spread`` begins to wait at another line.
+            "await" is right after a task of ``spread`` or ``work`` begins to wait at another line.
         host: Count only the events of this host. "" counts those of all members.
         peer: Count only the messages to or from this host. "" counts all.
         count: The fault starts at this occurrence of the event, from 1.

@@ -14,7 +14,7 @@ from .kind import Fault
 
 #: The operations of any host that can trigger a fault. A "write" is any change to a file or a directory.
 #: A "call" is a request to an embedded member, and a "return" is its result.
-#: At an "await", a task of ``spread`` begins to wait at another line.
+#: At an "await", a task of ``spread`` or ``work`` begins to wait at another line.
 IO_EVENTS: Final = ("send", "receive", "write", "sync", "call", "return", "await")
 #: These targets stand for the host on which the event has occurred, and for the next member.
 SELF: Final = "self"

@@ -35,6 +35,8 @@ _READ: Final = re.compile(
 _ROUTINE: Final = re.compile(r"Authenticate|Incarnation|MemberList|Status|Check|TableKeys|Attempts")
 #: The keys with which ``spread`` places its tasks. A task's write with ``held`` also names another key.
 SPREAD_PREFIX: Final = b"tercet/spread/"
+#: The methods with which a worker gets jobs. Its report is not routine: without it, a job runs again.
+_ROUTINE_METHODS: Final = (".join", ".fetch")
 #: The fields that name the subject of a request.
 _SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
 #: The responses that show whether their request has found or changed anything, with the field that does.
@@ -236,11 +238,14 @@ def _describe_request(path: str, message: _Message) -> Exchange:
         exchange.periods.append(request.TTL)
     elif name == "LeaseRevoke":
         exchange.lease = request.ID
+    elif name == "Attempts":
+        exchange.lease = request.worker
     elif name in ("Call", "CallMany"):
         # A method is code, and not one of many keys. So it is no subject, which may become a wildcard.
         calls = [request] if name == "Call" else (request.calls or request.calls_with_options)
         exchange.pattern = " ".join(["Call", *sorted(f"{call.machine}.{call.method}" for call in calls)])
         exchange.subject = ""
+        exchange.is_routine = all(call.method.endswith(_ROUTINE_METHODS) for call in calls)
         is_query = name == "Call" and not request.session.id and not request.idempotency_key
         exchange.is_write = not is_query
     elif name == "Txn":

@@ -142,8 +142,8 @@ class ProgramLogEvent(NoteEvent, kw_only=True):
     is_continued: bool = False
 
 
-class SpreadEvent(ProgramLogEvent, kw_only=True):
-    """A task of ``Client.spread`` has started or ended, or a key has moved. No log level hides it.
+class TaskLogEvent(ProgramLogEvent, kw_only=True):
+    """A task of ``spread`` or ``work`` has started or ended, or a key has moved. No log level hides it.
 
     Attributes:
         task: The start, end or move. Its key is a string, also for a row with another type of key.
@@ -521,6 +521,7 @@ class CommandEvent(_Event, kw_only=True):
         outcome: Its result or its error; "" for the result None.
         changes: The rows that it has changed, its timers and its events; "" if there are none.
         is_applied: Its log entry has taken effect by the end of the run.
+        activity: What the leader does, if this is a step of a job table and no command of a user; else "".
     """
 
     kind = "member"
@@ -534,6 +535,7 @@ class CommandEvent(_Event, kw_only=True):
     has_failed: bool = False
     changes: str = ""
     is_applied: bool = True
+    activity: str = ""
 
     @property
     def call(self) -> str:
@@ -542,8 +544,11 @@ class CommandEvent(_Event, kw_only=True):
 
     @property
     def text(self) -> str:
+        """The call or the activity, followed by its outcome and its changes."""
         text = f"runs {self.client_call} for {self.client}" if self.client else f"runs {self.call}"
-        if self.timer:
+        if self.activity:
+            text = self.activity
+        elif self.timer:
             text = f"timer {self.timer} {text}"
         if self.outcome:
             text += f" -> {self.outcome}"
@@ -588,7 +593,7 @@ class LogEvent(_Event, kw_only=True):
 TimelineEvent: TypeAlias = (
     NoteEvent
     | ProgramLogEvent
-    | SpreadEvent
+    | TaskLogEvent
     | ExitEvent
     | LostWriteEvent
     | ErrorEvent

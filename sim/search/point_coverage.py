@@ -147,7 +147,7 @@ class PointCoverage:
     def _describe_awaits(self) -> str:
         attempts = [item for item in self._at_requests(is_repetition=False) if item.is_at_await]
         counts = _hits_by_name(attempts, order=())
-        return f"distinct awaits of spread's tasks: {', '.join(counts)}" if counts else ""
+        return f"distinct awaits of tasks: {', '.join(counts)}" if counts else ""
 
     def _describe_file_calls(self) -> str:
         """Return a line on how many points at file calls have had a crash of any kind. "" if none exist."""

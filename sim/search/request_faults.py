@@ -16,10 +16,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tercet.net.common.task_events import Reason
-
 from ..faults.catalog import KINDS, Fault
-from ..recording.timeline import ElectionEvent, SpreadEvent
+from ..recording.timeline import ElectionEvent, TaskLogEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
 from .fault_lengths import FaultLengths
@@ -198,13 +196,9 @@ def plan_late_at_takeover(attempt: Attempt, run: SimulationResult) -> Attempt | 
     if attempt.name != _LATE or point.io.event != "call" or late is None or late.effect is not Effect.CHANGE:
         return None
     slowdown, *other_faults = attempt.faults
-    events = (event for event in run.timeline if isinstance(event, SpreadEvent) and event.at > point.io.at)
+    events = (event for event in run.timeline if isinstance(event, TaskLogEvent) and event.at > point.io.at)
     moved_at = min(
-        (
-            event.at
-            for event in events
-            if event.task.reason is Reason.LEASE_ENDED and event.task.kind == "move"
-        ),
+        (event.at for event in events if event.task.may_follow_lost_lease),
         default=inf,
     )
     for request in run.sent.requests:

@@ -21,7 +21,7 @@ from tercet.net.statemachine.base import StateMachine
 from ..faults.catalog import Fault
 from ..host_os.isolation.watchdog import ProgramHung, RunStopped
 from ..host_os.preemption import Preemption, Preemptor
-from ..recording.timeline import FaultEvent, NoteEvent, SpreadEvent, TimelineEvent
+from ..recording.timeline import FaultEvent, NoteEvent, TaskLogEvent, TimelineEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import SentRequests
 from ..testbed.world import SimulatedWorld, WorldControl
@@ -106,8 +106,8 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
         return [fault for fault in self.plan.schedule if fault not in fired]
 
     def retried_errors(self) -> set[str]:
-        """Return the class names of the exceptions of ``spread``'s tasks that have not failed the run."""
-        tasks = (event.task for event in self.timeline if isinstance(event, SpreadEvent))
+        """Return the class names of the exceptions of tasks that have not failed the run."""
+        tasks = (event.task for event in self.timeline if isinstance(event, TaskLogEvent))
         return {name for task in tasks for name in task.errors} - {type(self.error).__name__}
 
     def repeats(self, other: SimulationResult) -> bool:

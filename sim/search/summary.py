@@ -24,7 +24,7 @@ _PERIOD_SECONDS_MAX: Final = 3600
 
 def describe_retried_errors(names: set[str]) -> str:
     """Return a phrase for the result of ``SimulationResult.retried_errors``."""
-    return f"spread retried tasks after: {', '.join(sorted(names))}"
+    return f"Tercet retried tasks after: {', '.join(sorted(names))}"
 
 
 class Summary:
@@ -44,7 +44,7 @@ class Summary:
         self._unfired_faults: list[str] = []
         #: The resources that runs have used although they are not simulated.
         self._trusted_resources: set[str] = set()
-        #: The class names of the exceptions that tasks of ``spread`` have raised without failing a run.
+        #: The class names of the exceptions that retried tasks have raised without failing a run.
         self._retried_errors: set[str] = set()
         #: The file systems that runs with power cuts have assumed.
         self._assumed_file_systems: set[str] = set()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
 from ..common.objects import ObjectId, ObjectKind
 from ..protocols.grpc import SPREAD_PREFIX
-from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, SpreadEvent, TimelineEvent
+from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, TaskLogEvent, TimelineEvent
 
 _NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
 _STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)
 #: Tercet's client sends these by itself. If a program requests a status, that call has a line.
-_OWN_REQUESTS: Final = ("Attempts", "Incarnation", "Status", "TableKeys")
+_OWN_REQUESTS: Final = ("Incarnation", "Status", "TableKeys")
+#: The lines of the leader and of the attempts report what these requests of a worker achieve.
+_WORKER_CALL: Final = re.compile(r"(Call|OpenSession) [\w-]+\.\w+\.(join|fetch|report)\(")
 
 
 def has_only_internal_keys(event: TimelineEvent, lock_prefixes: Sequence[str] = ()) -> bool:
@@ -34,12 +37,12 @@ def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]
     """Leave out the events about ``internal`` objects, entries of uneventful puts, and moves of buckets."""
     uneventful_calls = (event for event in events if isinstance(event, CallEvent) and event.is_uneventful)
     reported = {call.revision for call in uneventful_calls if call.revision}
-    tasks = {item for event in events if isinstance(event, SpreadEvent) for item in event.objects}
+    tasks = {item for event in events if isinstance(event, TaskLogEvent) for item in event.objects}
 
     def is_bookkeeping(event: TimelineEvent) -> bool:
         """Return whether the line of a call or of a task replaces the event."""
         match event:
-            case SpreadEvent(task=task) if task.kind == "move":  # a bucket has no task: only its rows do
+            case TaskLogEvent(task=task) if task.kind == "move":  # a bucket has no task: only its rows do
                 return ObjectId.task(task.block, task.key) not in tasks
             case EntryEvent(command="lease expire"):  # no other line reports when a lock was lost
                 return has_only_internal_keys(event)
@@ -47,6 +50,10 @@ def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]
                 return True
             case RequestEvent(member_api="grpc", has_failed=False) if event.call.startswith(_OWN_REQUESTS):
                 return True
+            case RequestEvent(member_api="grpc", has_failed=False) if _WORKER_CALL.match(event.call):
+                return True
+            case RequestEvent(member_api="grpc") if event.call.startswith("Attempts"):
+                return True  # also without a response: a worker always cancels its last poll
             case EntryEvent() | RequestEvent():
                 objects = {item for item in event.objects if item.kind in _STORED_KINDS}
                 return bool(objects) and objects <= internal

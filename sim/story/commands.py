@@ -20,6 +20,7 @@ from tercet.net.statemachine.conversion import split_stamp
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch
 from tercet.net.statemachine.evaluator.entry import EntryBuilder
+from tercet.net.statemachine.evaluator.job_runner import Dispatch
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer, short_key
 from tercet.net.statemachine.preview import complete_json, preview
 from tercet.net.statemachine.transaction import Outcome, Transaction
@@ -27,6 +28,7 @@ from tercet.net.statemachine.transaction import Outcome, Transaction
 from ..common.objects import ObjectId, is_user_data
 from ..protocols.exchange import abbreviate
 from ..recording.timeline import CommandEvent
+from .job_rows import describe_job, is_job_index, job_part, user_row
 from .messages import describe_arguments, describe_json, join_first
 from .wrapping import running_host, wrapped
 
@@ -61,6 +63,7 @@ class _Command:
     absent_timers: list[str]  # that it has tried to cancel, although they were not set
     result: bytes  # JSON
     failure: Failure | None
+    activity: str  # see ``CommandEvent``
     position: Position | None = None  # of its entry; None until the leader has completed that
 
 
@@ -99,12 +102,15 @@ class Commands:
         """Stand in for ``EntryBuilder.add_call``, and record the call with the old values of its rows."""
         # Read the old values and timers first, because ``original`` applies the writes.
         writes = outcome.writes if isinstance(outcome, Outcome) else []
+        writes = [(group, key, value) for group, key, value in writes if not is_job_index(group)]
         changes = [_change_of(call, group, key, value) for group, key, value in writes[:_ROWS_MAX]]
         absent_timers = _cancelled_but_absent_timers(call)
         failure = original(builder, batch, call, outcome, *args, **kwargs)
         host = running_host()
-        # An activation and a conversion of old values have no function.
-        if host is not None and call.function is not None:
+        activity = _job_activity(call)
+        # Most dispatches change no job. An activation and a conversion of old values have no function.
+        is_shown = bool(changes or failure) if activity else call.function is not None
+        if host is not None and is_shown:
             command = _Command(
                 at=self._now(),
                 host=host,
@@ -117,6 +123,7 @@ class Commands:
                 absent_timers=absent_timers,
                 result=outcome.result if isinstance(outcome, Outcome) else b"",
                 failure=failure,
+                activity=activity,
             )
             self._commands.append(command)
             self._commands_of_next_entry.setdefault(builder, []).append(command)
@@ -128,6 +135,16 @@ class Commands:
         for command in self._commands_of_next_entry.pop(builder, ()):
             command.position = writes.position
         return writes
+
+
+def _job_activity(call: Transaction) -> str:
+    """Return the words for a dispatch or for the command of a worker, or "" for any other call."""
+    if isinstance(call, Dispatch):
+        return "schedules jobs"
+    method = "" if call.function is None else call.function.name
+    if method.endswith(".join"):
+        return "registers a worker"
+    return "gets a worker's report" if method.endswith(".report") else ""
 
 
 def _change_of(call: Transaction, group: str, key: bytes | None, new_value: bytes | None) -> _Change:
@@ -161,6 +178,7 @@ def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
         has_failed=command.failure is not None,
         changes=changes_text,
         is_applied=is_applied,
+        activity=command.activity,
         objects=tuple(dict.fromkeys(objects + changed_objects)),
     )
 
@@ -196,7 +214,11 @@ def _describe_change(change: _Change, command: _Command) -> tuple[str, list[Obje
     if key is None:
         return f"clears {group}", []
     if is_user_data(group):
-        row = ObjectId.row(group, key)
+        row = user_row(group, key)
+        if job_part(group) == "jobs":
+            return f"job {row.name} {describe_job(after)}", [row]
+        if job_part(group) and after is None:  # the job's state already shows the deletion
+            return "", []
         if before is not None and after is not None:
             values = (json.loads(complete_json(split_stamp(data)[1])) for data in (before, after))
             return f"{row.name}: {describe_difference(*values)}", [row]

@@ -22,6 +22,7 @@ from tercet.core.wire.services import METHODS
 
 from ..common.objects import Component, ObjectId, is_user_data
 from .commands import describe_stored
+from .job_rows import describe_job, is_job_index, job_part, user_row
 from .messages import MessageReader, describe_key, describe_value, join_first
 
 _CHANGES_MAX: Final = 64  # of the keys or rows of one entry that become its objects
@@ -150,16 +151,21 @@ def _read_machine_writes(payload: bytes) -> tuple[str, tuple[ObjectId, ...]]:
             continue
         machine, *_ = re.split("[./]", group)  # the name of a group begins with that of its state machine
         objects.append(ObjectId.machine(machine))
-        if not is_user_data(group):  # a ``CommandEvent`` has the timers and the events
+        if not is_user_data(group) or is_job_index(group):  # a ``CommandEvent`` has the timers and the events
             continue
         if group_writes.clear:
             changes.append(f"clear {group}")
         for key in group_writes.delete:
-            changes.append(f"delete {ObjectId.row(group, key).name}")
-            objects.append(ObjectId.row(group, key))
+            if job_part(group) != "values":  # the deletion of a job removes two rows
+                changes.append(f"delete {user_row(group, key).name}")
+                objects.append(user_row(group, key))
         for key, value in group_writes.put.items():
-            changes.append(f"{ObjectId.row(group, key).name} = {describe_stored(value)}")
-            objects.append(ObjectId.row(group, key))
+            row = user_row(group, key)
+            if job_part(group) == "jobs":
+                changes.append(f"job {row.name} {describe_job(value)}")
+            else:
+                changes.append(f"{row.name} = {describe_stored(value)}")
+            objects.append(row)
     for fence in writes.fences:
         objects += (ObjectId.key(fence.key), ObjectId.lease(fence.lease))
     text = join_first(changes) or "no field changes"

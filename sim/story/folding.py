@@ -19,8 +19,8 @@ from ..recording.timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
-    SpreadEvent,
     StepEvent,
+    TaskLogEvent,
     TimelineEvent,
 )
 
@@ -81,7 +81,7 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
             open_until_fault.clear()
         open_folds = open_until_change
         is_frequent = log_counts[event.host, text] >= _FREQUENT_LINE_COUNT
-        if isinstance(event, SpreadEvent):
+        if isinstance(event, TaskLogEvent):
             open_until_change.clear()  # a new task that reads what an earlier one has read needs its own line
             open_folds = open_until_fault
         elif isinstance(event, ProgramLogEvent) and (event.level >= logging.WARNING or is_frequent):
@@ -106,7 +106,7 @@ def fold_events(events: Sequence[TimelineEvent], anchors: set[int]) -> list[Fold
 
 def _text_to_compare(event: TimelineEvent) -> str:
     """Return the text of an event without what may differ within a fold."""
-    if isinstance(event, SpreadEvent):
+    if isinstance(event, TaskLogEvent):
         return str(event.task._replace(key=""))
     return event.label if isinstance(event, CallEvent) else event.text
 
@@ -116,7 +116,7 @@ def _topic_of(event: TimelineEvent, *, is_anchor: bool) -> Hashable | None:
     match event:
         case StepEvent() | DecisionEvent() | LogEvent():
             return type(event), event.host, event.objects
-        case SpreadEvent():  # a node starts or ends the tasks of many keys together
+        case TaskLogEvent():  # a node starts or ends the tasks of many keys together
             return event.host, event.task.kind, round(event.at, 3)
         case CallEvent(is_read=True, is_uneventful=True):
             return event.host, event.call, event.line

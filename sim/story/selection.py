@@ -38,8 +38,8 @@ from ..recording.timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
-    SpreadEvent,
     StepEvent,
+    TaskLogEvent,
     TestEndEvent,
     TimelineEvent,
     ViolationEvent,
@@ -107,7 +107,7 @@ def tell_story(events: Sequence[TimelineEvent], subjects: Sequence[ObjectId] | N
     # Fold first, so that a change which is too remote for a line still separates two equal reads.
     folds = fold_events([event for event in events if id(event) in focus.distances], focus.anchors)
     for fold in folds:
-        if isinstance(fold[0], SpreadEvent):  # these are simultaneous, and their line names only a few keys
+        if isinstance(fold[0], TaskLogEvent):  # these are simultaneous, and their line names only a few keys
             fold.sort(key=lambda event: focus.distances[id(event)])
     if violation is not None:
         folds.append([violation])
@@ -278,7 +278,7 @@ def _rank_of_kind(event: TimelineEvent) -> int:
             return _READ  # that is how ``exist_ok`` checks for a directory
         case ProgramCallEvent() | CommandEvent():
             return _CHANGE if event.has_failed or may_change_state(event) else _READ
-        case SpreadEvent():
+        case TaskLogEvent():
             return _UNUSUAL
         case ProgramLogEvent(is_continued=True):
             return _INCIDENTAL
@@ -308,7 +308,7 @@ def _pattern_of(event: TimelineEvent, source: Hashable) -> Hashable:
             return event.host, function_name, event.line, event.has_returned
         case LogEvent():
             return event.message
-        case SpreadEvent():
+        case TaskLogEvent():
             return event.task.block, event.task.kind, event.task.reason
         case ProgramLogEvent(is_continued=True):
             return None

@@ -24,8 +24,8 @@ from ..recording.timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
-    SpreadEvent,
     StepEvent,
+    TaskLogEvent,
     TestEndEvent,
     TimelineEvent,
     ViolationEvent,
@@ -244,7 +244,7 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     internal = internal_objects(events)
     events = without_bookkeeping(events, internal)
     anchors = [event for event in events if _is_anchor_of_test(event)]
-    starts = [event for event in events if isinstance(event, SpreadEvent) and event.task.kind == "start"]
+    starts = [event for event in events if isinstance(event, TaskLogEvent) and event.task.kind == "start"]
     anchors += _take_overs(starts, since=anchors[0].at if anchors else 0)
 
     calls = [event for event in events if event.kind in ("call", "program")]
@@ -285,10 +285,10 @@ def focus_on_test(end: TestEndEvent, events: Sequence[TimelineEvent]) -> Focus:
     return Focus(tuple(subjects), distances, set(map(id, anchors)))
 
 
-def _take_overs(starts: Sequence[SpreadEvent], since: float) -> Iterable[SpreadEvent]:
+def _take_overs(starts: Sequence[TaskLogEvent], since: float) -> Iterable[TaskLogEvent]:
     """Return the first start with each token that replaces another: on a new node, or after a restart."""
     tokens: dict[tuple[str, str], int] = {}
-    first_by_token: dict[int, SpreadEvent] = {}
+    first_by_token: dict[int, TaskLogEvent] = {}
     for start in starts:
         task = start.task
         if start.at >= since and tokens.get((task.block, task.key), task.token) != task.token:
@@ -298,7 +298,7 @@ def _take_overs(starts: Sequence[SpreadEvent], since: float) -> Iterable[SpreadE
 
 
 def _suspect_tasks(
-    starts: Sequence[SpreadEvent], end: TestEndEvent, anchors: Sequence[TimelineEvent]
+    starts: Sequence[TaskLogEvent], end: TestEndEvent, anchors: Sequence[TimelineEvent]
 ) -> dict[ObjectId, int]:
     """Return the distance of each task whose key the error names, or that has restarted or has an anchor."""
     anchored = {item for anchor in anchors for item in anchor.objects}
@@ -320,6 +320,7 @@ def _mention_of(item: ObjectId) -> re.Pattern[str]:
 def _repeated_commands(events: Sequence[TimelineEvent], anchors: list[TimelineEvent]) -> list[CommandEvent]:
     """Return the commands that change the state more than once, one time next to an anchor, as retries do."""
     commands = [event for event in events if isinstance(event, CommandEvent) and event.changes]
+    commands = [command for command in commands if not command.activity]
     counts = Counter(command.call for command in commands if command.is_applied and not command.timer)
     repeated = [command for command in commands if counts[command.call] > 1]
     times = {anchor.at for anchor in anchors}

@@ -18,7 +18,7 @@ from ..recording.timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
-    SpreadEvent,
+    TaskLogEvent,
     TimelineEvent,
     ViolationEvent,
     location_of,
@@ -177,7 +177,7 @@ def _labeled_text(event: TimelineEvent, labels: Labels) -> str:
 
 def _note_on_further_events(line: StoryLine, clock: Clock) -> str:
     """Return a suffix with the time of a late member, further keys or the number of repetitions, or ""."""
-    if keys := [repr(event.task.key) for event in line.events[1:] if isinstance(event, SpreadEvent)]:
+    if keys := [repr(event.task.key) for event in line.events[1:] if isinstance(event, TaskLogEvent)]:
         return f" (also {shorten(join_first(keys))})"
     first = line.events[0]
     last = line.events[-1]

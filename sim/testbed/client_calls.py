@@ -22,7 +22,7 @@ import trio
 from tercet.net.client.bridges.trio_thread import Operation
 from tercet.net.client.client import Client
 from tercet.net.client.recipes.mutex import LockHandle
-from tercet.net.common.task_events import SPREAD_TASK
+from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.statemachine.declare import Method
 
 from ..common.objects import ObjectId, key_text
@@ -101,8 +101,8 @@ def _calling_line() -> SourceLine | None:
 
 
 def calling_task() -> tuple[ObjectId, ...]:
-    """Return the caller's task of ``spread`` as the objects of an event, or () if it belongs to none."""
-    task = SPREAD_TASK.get()
+    """Return the caller's task of ``spread`` or ``work`` as the objects of an event, or () without one."""
+    task = CURRENT_TASK.get()
     return _BRIDGED_TASK.get() if task is None else (ObjectId.task(*task),)
 
 

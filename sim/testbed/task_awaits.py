@@ -1,4 +1,4 @@
-"""Observe where the tasks of ``spread`` and their child tasks wait, so that a fault can start there."""
+"""Observe where the tasks of ``spread`` and ``work`` and their children wait, so that faults start there."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from tercet.net.common.task_events import SPREAD_TASK
+from tercet.net.common.task_events import CURRENT_TASK
 
 from ..recording.timeline import SourceLine
 from ..story.wrapping import wrapped
@@ -39,13 +39,13 @@ class AwaitObserver(ExitStack, trio.abc.Instrument):
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Report the await at which a Trio task has stopped."""
-        if task.context.get(SPREAD_TASK):
+        if task.context.get(CURRENT_TASK):
             task.context.run(self._report, task, task.coro)
 
     def _run_asyncio_callback(self, run: Callable[[Any], None], handle: Any) -> None:
         task = getattr(handle._callback, "__self__", None)  # asyncio has no hook for the steps of tasks
         run(handle)
-        if isinstance(task, asyncio.Task) and handle._context.get(SPREAD_TASK):
+        if isinstance(task, asyncio.Task) and handle._context.get(CURRENT_TASK):
             handle._context.run(self._report, task, task.get_coro())
 
     def _report(self, task: object, coroutine: Any) -> None:

@@ -57,7 +57,7 @@ from ..recording.timeline import (
     LostWriteEvent,
     PreemptionEvent,
     ProgramLogEvent,
-    SpreadEvent,
+    TaskLogEvent,
     TimelineEvent,
 )
 from ..recording.traffic import Moment, Traffic
@@ -762,7 +762,7 @@ class SimulatedWorld:
         encodable = event._replace(key=str(event.key))
         objects = () if event.kind == "move" else (ObjectId.task(event.block, encodable.key),)
         self._timeline.note(
-            host, str(event), SpreadEvent, level=logging.INFO, task=encodable, objects=objects
+            host, str(event), TaskLogEvent, level=logging.INFO, task=encodable, objects=objects
         )
 
     def _on_log(self, host: str, record: logging.LogRecord) -> None:

@@ -489,7 +489,7 @@ class AsyncioProxy:
 
     def work(self, jobs: Any, task: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Call ``Client.work``, with the task on asyncio as in ``spread``."""
-        bound = bind_task(getattr(jobs, "name", ""), task, arguments, method="work")
+        bound = bind_task(str(jobs), task, arguments, method="work")
         context = copy_context()
 
         async def returns_uncancelled(key: object, value: object, held: Attempt) -> bool:

@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.common.task_events import SPREAD_TASK
+from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.statemachine.declare import command, query
 
 from ...statemachine import hints
@@ -91,7 +91,7 @@ def bind_task(
         raise TypeError(f"{usage}, but {name}{signature} cannot take {count} arguments: {error}") from None
 
     def call(key: object, *others: object) -> Any:
-        SPREAD_TASK.set((block, str(key)))
+        CURRENT_TASK.set((block, str(key)))
         # This check needs a call, because a lambda or a decorator may return a coroutine.
         running = task(*arguments, key, *others)
         if not inspect.isawaitable(running):

@@ -25,7 +25,7 @@ _RETRY_SECONDS: Final = 1.0
 _WATCHED_PARTS: Final = ("workers", "ready", "scheduled", "offers")
 
 
-class _Dispatch(Transaction):
+class Dispatch(Transaction):
     """A call of ``Scheduler.dispatch``."""
 
     field: str = ""
@@ -75,7 +75,7 @@ class JobRunner:
                     continue
                 # The scheduler bounds its own writes. With the limit of a call, it could fail forever.
                 scope = Scope(definition, entry.rows, entry.time)
-                call = _Dispatch(scope, field=field, lost_workers=batch.lost_workers, is_full=is_full)
+                call = Dispatch(scope, field=field, lost_workers=batch.lost_workers, is_full=is_full)
                 outcome = yield call
                 failure = entry.add_call(batch, call, outcome, freed_bytes=inf)
                 seconds = call.seconds_to_next if failure is None else _RETRY_SECONDS

@@ -38,6 +38,9 @@ class JobTableField:
     machine: type[Any]
     name: str
 
+    def __str__(self) -> str:
+        return f"{self.machine.machine_name}.{self.name}"
+
 
 class JobField:
     """The descriptor of a ``JobTable``. Each of its parts is an ordinary ``Field`` of the same class."""

@@ -259,11 +259,11 @@ def test_pass_lists_the_retried_exceptions(
     error: Exception, names: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     simulate_failing_task(error)
-    assert f"spread retried tasks after: {names}" in capsys.readouterr().err
+    assert f"Tercet retried tasks after: {names}" in capsys.readouterr().err
 
 
 def test_failure_lists_the_retried_exceptions() -> None:
-    with pytest.raises(AssertionError, match="spread retried tasks after: ConnectionError"):
+    with pytest.raises(AssertionError, match="Tercet retried tasks after: ConnectionError"):
         simulate_failing_task(ConnectionError(), passes=False)
 
 

@@ -11,7 +11,7 @@ import trio
 import tercet
 from tercet.net.client.recipes.spread.view import View
 from tercet.net.common.task_events import Reason, TaskEvent
-from tercet.sim.recording.timeline import SpreadEvent
+from tercet.sim.recording.timeline import TaskLogEvent
 
 from tests.support.net.client.spread import Tasks, open_nodes, until
 
@@ -43,7 +43,7 @@ WRITES: dict[str, Callable[[tercet.Client, tercet.LockHandle], Awaitable[object]
 
 
 def events(world: tercet.SimulatedWorld, kind: str) -> list[TaskEvent]:
-    tasks = [event.task for event in world.timeline if isinstance(event, SpreadEvent)]
+    tasks = [event.task for event in world.timeline if isinstance(event, TaskLogEvent)]
     return [task for task in tasks if task.kind == kind]
 
 

@@ -55,7 +55,7 @@ def test_default_faults_send_sigterm_at_each_await(
     on_asyncio: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert interrupted_steps("all", on_asyncio=on_asyncio) == STEPS
-    assert "distinct awaits of spread's tasks: SIGTERM 5 of 5, long pause" in capsys.readouterr().err
+    assert "distinct awaits of tasks: SIGTERM 5 of 5, long pause" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("faults", ["all,-terminate", "all,-crash", "kill"])

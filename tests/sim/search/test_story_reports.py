@@ -28,7 +28,7 @@ from tercet.sim.recording.timeline import (
     CallEvent,
     CommandEvent,
     FaultEvent,
-    SpreadEvent,
+    TaskLogEvent,
     TestEndEvent,
     ViolationEvent,
 )
@@ -269,7 +269,9 @@ def test_story_has_the_command_whose_argument_the_error_names(message: str) -> N
 
 def test_many_tasks_that_start_together_are_counted() -> None:
     tasks = [TaskEvent("start", "work", "a", str(key), token=9) for key in range(80)]
-    events = with_test_end([SpreadEvent(at=1, host="a", text="starts", task=task) for task in tasks], 2, None)
+    events = with_test_end(
+        [TaskLogEvent(at=1, host="a", text="starts", task=task) for task in tasks], 2, None
+    )
     lines = format_explanation(events, tell_story(events))
     assert "starts (also '1', '2', ... 76 more, '79')" in lines[1]
 
@@ -277,7 +279,7 @@ def test_many_tasks_that_start_together_are_counted() -> None:
 def test_task_that_the_error_names_leads_those_that_start_with_it() -> None:
     tasks = [TaskEvent("start", "work", "a", str(key), token=9) for key in range(80)]
     starts = [
-        SpreadEvent(at=1, text="", task=task, objects=(ObjectId.task("work", task.key),)) for task in tasks
+        TaskLogEvent(at=1, text="", task=task, objects=(ObjectId.task("work", task.key),)) for task in tasks
     ]
     story = tell_story(with_test_end(starts, 2, AssertionError("order 40 is unpaid")))
     assert story.lines[0].events[0] is starts[40]
@@ -286,8 +288,8 @@ def test_task_that_the_error_names_leads_those_that_start_with_it() -> None:
 def test_first_call_of_a_task_that_returns_to_its_restarted_node_stands_out_among_many() -> None:
     calls = [CallEvent(at=at, host="a", call=f"put({at})") for at in range(99)]
     fault = FaultEvent(at=0, end=0, fault="kill", targets=("a",))
-    start = SpreadEvent(at=50, host="a", text="starts", task=TaskEvent("start", "work", "a", "x", token=9))
-    earlier = SpreadEvent(at=0, host="a", text="starts", task=start.task._replace(token=8))
+    start = TaskLogEvent(at=50, host="a", text="starts", task=TaskEvent("start", "work", "a", "x", token=9))
+    earlier = TaskLogEvent(at=0, host="a", text="starts", task=start.task._replace(token=8))
     story = tell_story(
         [earlier, fault, *calls[:50], start, *calls[50:], TestEndEvent(at=100, violation="stuck")]
     )

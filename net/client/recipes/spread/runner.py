@@ -35,10 +35,10 @@ def is_bug(error: BaseException) -> bool:
     return is_built_in or isinstance(error, AssertionError | StateMachineError)
 
 
-def _class_names(error: BaseException) -> tuple[str, ...]:
+def class_names(error: BaseException) -> tuple[str, ...]:
     """Return the name of an exception's class or, for a group, the distinct names of its leaves."""
     if isinstance(error, BaseExceptionGroup):
-        return tuple(sorted({name for child in error.exceptions for name in _class_names(child)}))
+        return tuple(sorted({name for child in error.exceptions for name in class_names(child)}))
     return (type(error).__name__,)
 
 
@@ -88,7 +88,7 @@ class Runner:
             run.end()
             del run.claim.running[run]
             self._running -= 1
-            errors = _class_names(run.error) if run.error is not None and reason is Reason.FAILED else ()
+            errors = class_names(run.error) if run.error is not None and reason is Reason.FAILED else ()
             self.report(TaskEvent("end", self.name, self.node, key, run.revision, reason, errors=errors))
         if reason is Reason.RETURNED and not self._has_table:
             self.warn("{task} has returned, and starts again", task=self.describe(key))

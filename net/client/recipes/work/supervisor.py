@@ -39,7 +39,7 @@ def worker_config(
     check_name("node", node)
     check_integer("slots", slots, 1, SLOTS_MAX)
     check_labels(labels)
-    bound = bind_task(jobs.name, task, args, method="work")
+    bound = bind_task(str(jobs), task, args, method="work")
     return WorkerConfig(definition_of(jobs.machine), jobs.name, bound, node, int(slots), sorted(labels))
 
 

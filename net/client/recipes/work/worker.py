@@ -21,6 +21,7 @@ from tercet.core.errors import TercetError, Unavailable
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.wakeup import WaitList
 from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.connections.backoff import Backoff
@@ -38,7 +39,7 @@ from ...rpc.client import RpcClient
 from ...rpc.errors import ClusterMismatch
 from ...state_machines import call_machine
 from ..spread.participant import is_misconfigured
-from ..spread.runner import is_bug
+from ..spread.runner import class_names, is_bug
 from .attempt import Attempt
 
 ATTEMPTS: Final = "/tercetpb.Machines/Attempts"
@@ -258,7 +259,7 @@ class Worker:
                 async with self._free_slots:
                     # From here on the attempt counts, also if the task calls ``sys.exit``.
                     report = Report(token, Ending.FAILED, "the task was interrupted")
-                    await self._config.task(key, value, held)
+                    await self._call_task(key, value, held)
                     if not held.lost:  # a task that sees ``lost`` may return early
                         report = Report(token, Ending.FINISHED)
         except* TaskNotAsync as group:
@@ -274,6 +275,24 @@ class Worker:
             if self._attempts.get(token) is held:
                 self._unsent.append(report)
             self._changed.wake()
+
+    async def _call_task(self, key: object, value: object, held: Attempt) -> None:
+        """Run the user's task, and report its start and its end to a simulation."""
+        config = self._config
+        report_task = self._client.world.report_task
+        subject = (config.name, config.node, key, held.revision)
+        reason = None
+        errors: tuple[str, ...] = ()
+        report_task(TaskEvent("start", *subject, attempt=held.attempt))
+        try:
+            await config.task(key, value, held)
+            reason = Reason.RETURNED
+        except Exception as error:
+            reason = Reason.FAILED
+            errors = class_names(error)
+            raise
+        finally:
+            report_task(TaskEvent("end", *subject, reason, errors=errors, attempt=held.attempt))
 
     def _log_failure(self, key: object, held: Attempt, error: BaseException) -> None:
         task = f"the task of the job {key!r} in {self._config.name}"

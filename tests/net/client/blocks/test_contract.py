@@ -28,6 +28,7 @@ from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
 from tercet.net.client.recipes.spread import participant as spread
+from tercet.net.client.recipes.work import supervisor as work
 from tercet.net.client.rpc import lease as rpc_lease
 from tercet.net.connections.backoff import Backoff
 
@@ -53,7 +54,12 @@ async def _spread_task(db: Any, key: str, held: tercet.LockHandle) -> None:
     await anyio.Event().wait()  # the runtimes would take the timer of ``sleep_forever`` for their timeout
 
 
-async def _wait_for_spread_task(db: Any, _: object) -> bool:
+async def _job_task(db: Any, key: int, value: str, held: tercet.Attempt) -> None:
+    await db.put("running", "", lease=held.lease)
+    await anyio.Event().wait()
+
+
+async def _wait_for_task(db: Any, _: object) -> bool:
     with anyio.fail_after(BOUND):
         while await db.get("running") is None:
             pass
@@ -62,9 +68,14 @@ async def _wait_for_spread_task(db: Any, _: object) -> bool:
 
 _SPREAD = Block(
     lambda db: db.spread("block", ["key"], _spread_task, db, ttl=TTL),
-    _wait_for_spread_task,
+    _wait_for_task,
     on_loss="recovers",
     has_blocking_form=False,
+)
+_WORK = replace(
+    _SPREAD,
+    open=lambda db: db.work(Ticker.jobs, _job_task, db, slots=1, ttl=TTL),
+    prepare=Member.replace_table_job,
 )
 _LOCK = Block(lambda db: db.lock("block", ttl=TTL), on_loss="raises")
 _REGISTRATION = Block(
@@ -98,6 +109,8 @@ BLOCKS = {
     ),
     "registration": _REGISTRATION,
     "spread": _SPREAD,
+    "work": _WORK,
+    "client_and_work": replace(_WORK, cancels_parent=True, on_loss=""),
     "client_and_spread": replace(_SPREAD, cancels_parent=True, on_loss=""),
     "client_and_lock": replace(_LOCK, cancels_parent=True, on_loss=""),
     "client_and_registration": replace(_REGISTRATION, cancels_parent=True, on_loss=""),
@@ -135,6 +148,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_lease, "RENEWAL_SECONDS_MAX", 0.05)
     monkeypatch.setattr(Backoff, "next_delay", lambda _: 0.001)
     monkeypatch.setattr(spread, "PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(work, "PAUSE_SECONDS", 0.001)
 
 
 def for_each(blocks: Iterable[str], runtimes: Iterable[str]) -> pytest.MarkDecorator:

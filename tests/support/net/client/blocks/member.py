@@ -33,7 +33,14 @@ class Ticked:
 
 
 class Ticker(tercet.StateMachine):
-    """A state machine for subscriptions."""
+    """A state machine for subscriptions and workers."""
+
+    jobs: tercet.JobTable[int, str] = tercet.job_options(backoff=0)
+
+    @tercet.command
+    def replace_job(self) -> None:
+        self.jobs.discard(1)
+        self.jobs.add(1, "")
 
     @tercet.command
     def tick(self) -> None:
@@ -92,6 +99,10 @@ class Member:
         queue = self._db.queue("jobs")
         if not self._call(queue.size):
             self._call(lambda: queue.put("job"))
+
+    def replace_table_job(self) -> None:
+        """Give ``Ticker.jobs`` one job that has had no attempt."""
+        self._call(lambda: self._db.call(Ticker.replace_job))
 
     def revoke_leases(self) -> bool:
         """Revoke the leases of the client under test. Return whether it had one."""

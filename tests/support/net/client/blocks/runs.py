@@ -243,9 +243,9 @@ class Run:
         assert self._seconds < BOUND, f"the block took {self._seconds:.1f} s"
 
     def _block_tasks(self) -> list[str]:
-        """Return the block's tasks. A connection's probe also serves the client's other calls."""
+        """Return the block's tasks. A connection's probes also serve the client's other calls."""
         names = [task.name for task in self.trial.tasks.copy()]
-        return [name for name in names if not name.endswith("._probe")]
+        return [name for name in names if not name.endswith(("._probe", "._probe_commands"))]
 
     def _new_threads(self) -> list[str]:
         threads = set(threading.enumerate()) - self._older_threads
