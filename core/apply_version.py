@@ -26,8 +26,8 @@ from .rpc_errors import RpcRejected, Status, undecodable
 INITIAL: Final = 4
 #: A follower may forward a batch of commands in which each has its own idempotency key and lock.
 BATCHED_OPTIONS: Final = 5
-#: Every member serves the workers of job tables. No code branches on this: an older member rejects their
-#: requests (``Options.job_table``), and a new cluster must run jobs before its last member has started.
+#: Every member serves the workers of job tables. No code branches on this: job tables change no entry
+#: and no message between members, and a new cluster must run jobs before its last member has started.
 JOB_TABLES: Final = 6
 #: Every member compares the names of enum members in a schema. No code branches on this: an older member
 #: ignores the names, and a newer one activates its class again if the stored schema lacks them.

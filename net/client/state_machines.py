@@ -30,6 +30,7 @@ from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, typed_error_of
 from tercet.net.statemachine.models import create_decoder
+from tercet.net.statemachine.requests import ATTEMPT_PREFIX
 from tercet.net.statemachine.schema import Migration, event_label, last_version
 from tercet.net.statemachine.subscriptions import check_name, pseudo_method_name
 from tercet.net.statemachine.versions import OldResult, describe_mismatch
@@ -217,8 +218,8 @@ def _options(held: LockHandle | None, idempotency_key: str | None, serializable:
 def _held(held: LockHandle) -> rpc.Held:
     if not hasattr(held, "revision"):
         raise TypeError(f"held must be the handle of a lock, a leadership or a job, got {held!r}")
-    job_table = held.field if isinstance(held, Attempt) else ""
-    return rpc.Held(key=held.key, create_revision=held.revision, lease=held.lease.id, job_table=job_table)
+    key = ATTEMPT_PREFIX + held.field.encode() if isinstance(held, Attempt) else held.key
+    return rpc.Held(key=key, create_revision=held.revision, lease=held.lease.id)
 
 
 class EventsLost(Rejected):

@@ -15,6 +15,9 @@ from tercet.core.rpc_errors import RpcError
 from .errors import Outcomes
 from .jobs.rows import AttemptId
 
+#: A ``held`` whose key is this prefix and the field of a job table names an attempt. A follower of an older
+#: build forwards the key, but would drop a separate option. An older leader sees a lock that is not held.
+ATTEMPT_PREFIX: Final = b"tercet/attempt:"
 #: Calls per request.
 CALLS_MAX: Final = 1024
 #: The total ``Request.size`` that may wait for the leader on one member.
@@ -50,20 +53,19 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     serializable: bool = False
     #: Takes the place of the method. Its result is the position of the subscription.
     subscription: SubscriptionChange | None = None
-    #: If set, ``held`` is an attempt in this job table. An older leader sees a lock that is not held.
-    job_table: str = ""
 
     @property
     def lock(self) -> Fence | None:
         """The lock that the call requires, if any."""
-        return None if self.job_table else self.held
+        return None if self.attempt else self.held
 
     @property
     def attempt(self) -> AttemptId | None:
         """The attempt of a job that must be running, if any."""
-        if self.held is None or not self.job_table:
+        if self.held is None or self.subscription is not None or not self.held.key.startswith(ATTEMPT_PREFIX):
             return None
-        return AttemptId(self.job_table, self.held.lease, self.held.create_revision)
+        field = self.held.key.removeprefix(ATTEMPT_PREFIX).decode(errors="replace")
+        return AttemptId(field, self.held.lease, self.held.create_revision)
 
 
 class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False):

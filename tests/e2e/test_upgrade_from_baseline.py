@@ -23,6 +23,8 @@ from tests.support.e2e.builds import install_build
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
 from tests.support.e2e.shop import Shop
 from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
+from tests.support.net.statemachine import jobs
+from tests.support.net.statemachine.jobs import Queue, wait_for_counts
 from tests.support.paths import DOCS
 
 [BASELINE] = re.findall(r"baseline is commit `(\w+)`", (DOCS / "operations.md").read_text())
@@ -173,3 +175,76 @@ def test_upgrade_and_rollback_lose_no_write(
         print(
             f"{len(writer.acknowledged)} puts, {len(writer.failures)} failed; {len(cluster.sales)} commands"
         )
+
+
+QUEUE_WITHOUT_JOBS = """
+import tercet
+
+class Queue(tercet.StateMachine):
+    results: tercet.Table[int, str]
+
+    @tercet.query
+    def read(self) -> dict[int, str]:
+        return dict(self.results)
+"""
+
+
+async def finish_job_through(old: Member, new: Member, key: int) -> None:
+    """Run one job on a worker that has both endpoints. ``old`` forwards the commands with its ``held``."""
+    attempts = []
+
+    async def task(key: int, value: str, held: tercet.Attempt) -> None:
+        attempts.append(held)
+        await forwarder.call(Queue.finish, key, value, held=held)
+
+    async with (
+        tercet.connect(old.endpoint, timeout=TIMEOUT) as forwarder,
+        tercet.connect([old.endpoint, new.endpoint], timeout=TIMEOUT) as db,
+        db.work(Queue.jobs, task, slots=1, ttl=60),
+    ):
+        await wait_for_counts(db, jobs=0)
+        assert [held.attempt for held in attempts] == [1]
+        with pytest.raises(tercet.Conflict):
+            await forwarder.call(Queue.finish, key, "again", held=attempts[0])
+        assert (await db.call(Queue.read))[key] == "tea"
+
+
+@pytest.mark.nightly
+@pytest.mark.xdist_group("baseline")
+def test_jobs_run_next_to_an_old_member_and_outlast_a_rollback(baseline: Path, tmp_path: Path) -> None:
+    old_class = tmp_path / "old_queue.py"
+    old_class.write_text(QUEUE_WITHOUT_JOBS)
+    cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", "--machine", f"{old_class}:Queue"))
+    first, second, old = cluster.members
+
+    def deploy(build: Path, file: object) -> None:
+        for member in (first, second):
+            assert member.stop() == 0, member.log
+            member.program[0] = str(build)
+            member.program[-1] = f"{file}:Queue"
+            member.start()
+            with connect(member) as db:
+                db.get("key")
+
+    def serves_jobs() -> bool:
+        with connect(first) as db, suppress(tercet.TercetError):
+            return bool(db.call(Queue.counts))
+        return False
+
+    with cluster:
+        cluster.elect(old)
+        deploy(CURRENT, jobs.__file__)
+        wait_until("the old leader has transferred leadership", serves_jobs)
+        with connect(old) as db:
+            db.call(Queue.add, [1], "tea")
+        trio.run(finish_job_through, old, first, 1)
+
+        with connect(first) as db:
+            db.call(Queue.add, [2], "tea")
+        deploy(baseline, old_class)
+        with connect(old) as db:
+            assert db.call("queue.read") == {"1": "tea"}
+        deploy(CURRENT, jobs.__file__)
+        wait_until("the job table is served again", serves_jobs)
+        trio.run(finish_job_through, old, first, 2)
+        assert "alarms" not in old.http("/v3/maintenance/alarm", {"action": "GET"})

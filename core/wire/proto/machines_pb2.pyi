@@ -82,33 +82,29 @@ Global___CallRequest: _TypeAlias = CallRequest  # noqa: Y015
 
 @_typing.final
 class Held(_message.Message):
-    """The key of a lock. It is held while it has this create revision and this lease. Requires read permission on it."""
+    """The key of a lock. It is held while it has this create revision and this lease. Requires read permission on it.
+    For an attempt of a job, key is "tercet/attempt:FIELD", create_revision is its token, and lease is its worker.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
     CREATE_REVISION_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
-    JOB_TABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """at most 4,096 bytes"""
     create_revision: _builtins.int
     lease: _builtins.int
-    job_table: _builtins.str
-    """For an attempt of a job: the field of its job table. Then create_revision is its token, lease is its worker, and
-    key is NAME.FIELD. A build without job tables sees a lock that is not held, and rejects the call.
-    """
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         create_revision: _builtins.int = ...,
         lease: _builtins.int = ...,
-        job_table: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "job_table", b"job_table", "key", b"key", "lease", b"lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

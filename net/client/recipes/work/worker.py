@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from tercet.core.errors import TercetError, Unavailable
-from tercet.core.rpc_errors import NO_SPACE
+from tercet.core.rpc_errors import NO_SPACE, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import Reason, TaskEvent
@@ -48,6 +48,10 @@ _DEFAULT_LOGGER: Final = logging.getLogger("tercet.work")
 LOGGER: Final = ContextVar("work_logger", default=_DEFAULT_LOGGER)
 _WAIT_MS_MAX: Final = 10_000  # Fixed: the limit of the RPC.
 _CAUSES_MAX: Final = 10  # a chain of exceptions may have a cycle
+
+
+class _Unsupported(Unavailable):
+    """Ends a worker. An older member would renew its lease, so it would get jobs and never learn of them."""
 
 
 @dataclass(frozen=True)
@@ -163,7 +167,15 @@ class Worker:
             cancelled=self._cancelled,
             wait_ms=min(int(wait_seconds * 1000), _WAIT_MS_MAX),
         )
-        return await self._client.call(ATTEMPTS, request, rpc.AttemptsResponse.FromString, idempotent=True)
+        client = self._client
+        for _ in client.endpoints:
+            try:
+                return await client.call(ATTEMPTS, request, rpc.AttemptsResponse.FromString, idempotent=True)
+            except RpcRejected as error:
+                if error.code != Status.UNIMPLEMENTED:
+                    raise
+                client.connector.rotate()  # during an upgrade, another member may have the newer build
+        raise _Unsupported("no endpoint supports job tables: upgrade the members")
 
     async def _report(self, *, is_last: bool) -> None:
         reports = self._unsent[:STEPS_MAX]
@@ -182,7 +194,7 @@ class Worker:
                 await step()
                 backoff.reset()
             except TercetError as error:
-                if isinstance(error, ClusterMismatch | LeaseLost) or is_misconfigured(error):
+                if isinstance(error, ClusterMismatch | LeaseLost | _Unsupported) or is_misconfigured(error):
                     raise
                 if not is_transient(error) and self._limiter.try_admit("warn", "a request has failed", {}):
                     LOGGER.get().warning("the worker of %s repeats a request: %s", self._config.name, error)
