@@ -19,11 +19,13 @@ from tercet.sim.engine.seeds import stream
 #: Blocks begin at the seeds 1, 201, 401 and so on. Each one uses every row of the planner's table.
 BLOCK_SEEDS: Final = 200
 #: The first runs of a block are short, and together use every feature workload that is not late.
-OPENING_RUNS: Final = 8
+OPENING_RUNS: Final = 9
 #: This many runs with a lasting fault follow them. Each costs about half as much as another run.
 EARLY_LASTING_RUNS: Final = 6
 #: The values that the first run prefers: the subsystems that have had the most bugs.
 _SMOKE_TEST: Final = ("watch", "machines", "spread", "auto-compaction", "lock", "tokens", "uniform")
+#: The main workload of the last opening run. Only opening runs have the calm phase that its bugs need.
+_CALM_WORKLOAD: Final = "lease-expiry"
 #: In these factors, a tie goes to the earlier row.
 _ORDERED_FACTORS: Final = ("pattern", "lasting")
 
@@ -65,6 +67,8 @@ class CoveringChoices:
         """Return the value that the block has used least for its weight."""
         if self.seed == self.first_seed:
             weights = {value: 1 for value in weights if value in _SMOKE_TEST} or weights
+        if _CALM_WORKLOAD in weights and self.seed == self.first_seed + OPENING_RUNS - 1:
+            weights = {_CALM_WORKLOAD: 1}
         if "lasting" in weights and 0 <= self.seed - self.first_seed - OPENING_RUNS < EARLY_LASTING_RUNS:
             weights = {"lasting": 1}
         if self.is_opening and factor in ("machine", "feature"):

@@ -651,7 +651,7 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "reject-own-work": Row(weight=0.5, faults=partial(_until_healing, "reject-own-work")),
         "database-full": Row(weight=0.3, is_late=True, faults=partial(_limit, "database-full")),
         "overload": Row(weight=0.15, is_late=True, faults=partial(_limit, "overload")),
-        "expire-tokens": Row(weight=0.6, is_late=True, faults=partial(_auth_limit, "expire-tokens")),
+        "expire-tokens": Row(weight=0.75, is_late=True, faults=partial(_auth_limit, "expire-tokens")),
         "revoke-permission": Row(weight=0.5, is_late=True, faults=partial(_auth_limit, "revoke-permission")),
     },
     "knob": dict.fromkeys(KNOBS, Row()),
