@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from copy import copy
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
@@ -17,8 +16,8 @@ from .codec import (
     check_round_trip,
     check_times,
     component_types,
-    field_names,
     has_times,
+    map_fields,
     to_json,
 )
 from .hints import method_types, signature
@@ -48,22 +47,7 @@ def _with_sorted_sets(value: Any) -> Any:
     # counts as a model, but msgspec encodes it like any other dataclass.
     if is_model(type(value)) and not is_dataclass(value):
         return _with_sorted_sets(model_as_given(value))
-    names = field_names(value)
-    if not names:  # not a record, such as a number
-        return value
-    record = copy(value)
-    for name in names:
-        if hasattr(value, name):  # a field with ``init=False`` may never have been assigned
-            _force_setattr(record, name, _with_sorted_sets(getattr(value, name)))
-    return record
-
-
-def _force_setattr(record: Any, name: str, value: Any) -> None:
-    """Set an attribute of a record, even if its class is frozen."""
-    if isinstance(record, msgspec.Struct):
-        msgspec.structs.force_setattr(record, name, value)
-    else:
-        object.__setattr__(record, name, value)
+    return map_fields(_with_sorted_sets, value)
 
 
 @cache

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from copy import copy
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time, timezone, tzinfo
+from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple, get_origin
 
@@ -151,7 +153,7 @@ class Codec:
         except _MSGSPEC_ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
         if self._may_have_times:  # a time zone need not change the encoding, so ``check`` may never run
-            check_times(value, self.name, is_in_field=True)
+            data = preserve_offsets(value, data, self.name)
         if has_unencoded_attributes:
             # ``order.typo = 1`` does not change the encoding, so the caller would skip ``check``, and the
             # attribute would be lost without an error.
@@ -198,7 +200,46 @@ def has_times(annotation: Any) -> bool:
     return any(isinstance(part, types.DateTimeType | types.TimeType) for part in component_types(annotation))
 
 
-def check_times(value: Any, what: str, *, is_in_field: bool = False) -> None:
+def preserve_offsets(value: Any, data: bytes, what: str) -> bytes:
+    """Return the msgpack to store for ``value``, given ``data = encode(value)``. Raises as ``check_times``.
+
+    A msgpack timestamp is read back in UTC. So a ``datetime`` with another offset is stored as RFC 3339 text,
+    which msgspec decodes too. Rejecting it would depend on the date: London sends +00:00 only in winter.
+    """
+    has_offsets = check_times(value, what)
+    return encode(_with_offsets_as_text(value)) if has_offsets else data
+
+
+def _with_offsets_as_text(value: Any) -> Any:
+    """Return a copy that has the same encoding, except for each ``datetime`` whose offset is not zero."""
+    if isinstance(value, Enum):  # it may derive from a tuple or a dataclass
+        return value
+    if isinstance(value, datetime):
+        return value.isoformat() if value.utcoffset() else value
+    if isinstance(value, list | tuple | set | frozenset):
+        return tuple(map(_with_offsets_as_text, value))  # unlike a list, this can be a key
+    if isinstance(value, (dict, FROZEN_DICT)):
+        return {_with_offsets_as_text(key): _with_offsets_as_text(item) for key, item in value.items()}
+    return map_fields(_with_offsets_as_text, value)
+
+
+def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
+    """Return a copy of a record, even a frozen one, with ``function`` applied to each field.
+
+    Return any other value unchanged.
+    """
+    names = field_names(value)
+    if not names:
+        return value
+    record = copy(value)
+    set_field = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+    for name in names:
+        if hasattr(value, name):  # a field with ``init=False`` may never have been assigned
+            set_field(record, name, function(getattr(value, name)))
+    return record
+
+
+def check_times(value: Any, what: str) -> bool:
     """Raise ``TypeError`` if encoding would lose the zone of a ``datetime`` or a ``time`` in ``value``.
 
     This looks only at ``tzinfo``. A comparison with the decoded value would depend on the date: London has
@@ -207,8 +248,11 @@ def check_times(value: Any, what: str, *, is_in_field: bool = False) -> None:
     Args:
         value: It must have been encoded, which shows that it has no cycle.
         what: Names the value in the message.
-        is_in_field: The value is stored as msgpack, which has no offset for a ``datetime``.
+
+    Returns:
+        Whether it holds a ``datetime`` whose offset is not zero.
     """
+    has_offsets = False
     pending = [value]
     while pending:
         part = pending.pop()
@@ -218,12 +262,15 @@ def check_times(value: Any, what: str, *, is_in_field: bool = False) -> None:
             pending.extend(_parts_of(part) or ())
         elif part.tzinfo is not None:
             is_datetime = isinstance(part, datetime)
-            if not _is_fixed_offset(part.tzinfo) or (is_in_field and is_datetime and part.utcoffset()):
+            if not _is_fixed_offset(part.tzinfo):
                 remedy = "astimezone(datetime.UTC)" if is_datetime else "replace(tzinfo=None)"
                 raise TypeError(
                     f"{what} holds {part}, which would be read back without its time zone {part.tzinfo}: "
                     f"write value.{remedy}, and keep the name of the zone in a str if you need it"
                 )
+            if is_datetime and part.utcoffset():
+                has_offsets = True
+    return has_offsets
 
 
 def _is_fixed_offset(zone: tzinfo) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from .codec import Codec, StoredModels, check_times, encode, to_json
+from .codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
 from .schema import Migration, Stored
 from .shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 
@@ -138,7 +138,10 @@ class Converter:
         The next conversion then receives the same plain data, whether or not the value was stored in between.
         """
         data = self._encode(value)
-        check_times(value, "its result", is_in_field=not self._is_json)
+        if self._is_json:
+            check_times(value, "its result")
+        else:
+            data = preserve_offsets(value, data, "its result")
         return self._decode(data)
 
     def _describe_exception(self, problem: Exception) -> str:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict, replace
 
-from .codec import check_times, encode
+from .codec import encode, preserve_offsets
 from .models import tag_enum, type_info
 
 #: The kind of a ``Table``, which has a row per item.
@@ -352,9 +352,7 @@ def _encoded_default(field: types.Field) -> bytes | None:
     value = field.default_factory() if has_factory else field.default
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
-    data = encode(value)
-    check_times(value, f"the default of {field.name}", is_in_field=True)
-    return data
+    return preserve_offsets(value, encode(value), f"the default of {field.name}")
 
 
 # ---- plain data

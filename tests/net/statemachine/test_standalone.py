@@ -83,7 +83,7 @@ REJECTED: dict[str, Callable[[Any], Any]] = {
     "OrderedDict": lambda m: m.nodes.update(c=OrderedDict()),
     "list as tuple": assign(pair=[3, 4]),
     "list as set": assign(tags=["a"]),
-    "time zone": assign(when=datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=2)))),
+    "time zone": assign(when=datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=2), "EET"))),
     "undeclared field": assign(other=1),
     "tuple result": lambda m: (1, 2),
     "int key result": lambda m: {1: 2},

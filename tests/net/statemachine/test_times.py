@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import make_dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -13,7 +14,7 @@ from tercet.net.statemachine.arguments import encode_arguments
 
 from tests.support.net.statemachine.edits import VALUE_PLACES, WRAPPERS, Store, Typed
 from tests.support.net.statemachine.harness import Harness
-from tests.support.net.statemachine.releases import release, run
+from tests.support.net.statemachine.releases import conversion, deploy, read, release, run
 
 LONDON = ZoneInfo("Europe/London")
 OFFSET = timezone(timedelta(hours=2))
@@ -33,17 +34,16 @@ def times_in(zone: tzinfo | None) -> list[Any]:
 
 
 @pytest.mark.parametrize("zone", ZONES, ids=str)
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job"])
+@pytest.mark.parametrize("place", [*VALUE_PLACES, "job", "dict key", "set"])
 def test_stored_time_is_judged_by_its_zone(place: str, zone: tzinfo | None) -> None:
     for value in times_in(zone):
         store = Store(place, Typed(type(value), value))
         harness = Harness(store.machine)
         failure = store.write(harness)
-        needs_utc = isinstance(value, datetime) and place not in ("timer", "event")
-        if is_local(zone) or (zone is OFFSET and needs_utc):
+        if is_local(zone):
             assert "without its time zone" in failure.message
         else:
-            assert [read.isoformat() for read in store.read(harness, store)] == [value.isoformat()]
+            assert [found.isoformat() for found in store.read(harness, store)] == [value.isoformat()]
 
 
 @pytest.mark.parametrize("zone", ZONES, ids=str)
@@ -88,6 +88,29 @@ def test_key_is_an_instant_on_every_date(place: str, zone: tzinfo) -> None:
 def test_nested_local_time_is_rejected_in_winter(wrapper: str, kind: Any) -> None:
     store = Store("item", WRAPPERS[wrapper](Typed(kind, datetime(2027, 1, 5, tzinfo=LONDON))))
     assert "without its time zone" in store.write(Harness(store.machine)).message
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize("text", ["2027-01-05T09:00+00:00", "2027-07-05T09:00+01:00"])
+def test_time_from_a_browser_in_london_keeps_its_offset_all_year(wrapper: str, text: str) -> None:
+    typed = WRAPPERS[wrapper](Typed(datetime, datetime.fromisoformat(text)))
+    store = Store("item", typed)
+    harness = Harness(store.machine)
+    assert store.write(harness) is None
+    assert repr(store.read(harness, store)) == repr([typed.value])
+
+
+def test_default_and_result_of_a_conversion_keep_their_offset() -> None:
+    def postpone(old: dict[str, Any]) -> dict[str, Any]:
+        return {"start": datetime.fromisoformat(str(old["start"])) + timedelta(hours=1)}
+
+    nine = datetime(2027, 7, 5, 9, tzinfo=OFFSET)
+    old: Any = make_dataclass("Booking", [("start", datetime)])
+    new: Any = make_dataclass("Booking", [("start", datetime), ("booked", datetime, nine)])
+    harness = Harness(release({"data": list[old]}, data=[old(nine)]))
+    deploy(harness, release({"data": list[new]}, version=2, postpone=conversion(new, 2, postpone)))
+    harness.rewrite()
+    assert read(harness) == [{"start": "2027-07-05T10:00:00+02:00", "booked": nine.isoformat()}]
 
 
 def test_zone_is_rejected_in_an_initial_value_and_if_the_encoding_stays_the_same() -> None:
