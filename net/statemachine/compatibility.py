@@ -4,7 +4,8 @@
 the vote, the activation, an import and a renaming. It needs no class and runs no user code.
 
 Fields are compared whether or not they have values. Events and the arguments of timers are compared only
-while some are stored, so a class of event or a command can change freely once those are gone.
+while some are stored, so a class of event or a command can change freely once those are gone. The exception
+is an enum in the signature of a command, which older callers and stored results still use.
 
 Terms:
 
@@ -71,6 +72,7 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
         or _ignored_rename_problem(incoming, active)
         or _field_problem(candidate, active, contents)
         or _event_or_timer_problem(incoming, active, contents)
+        or _argument_problem(incoming, active)
         or _result_problem(incoming, active)
     )
     if not reason:
@@ -272,7 +274,18 @@ def _skipped_version_problem(incoming: Schema, active: Schema) -> str:
     return ""
 
 
-# ---- results
+# ---- arguments and results
+
+
+def _argument_problem(incoming: Schema, active: Schema) -> str:
+    """Return why a command would misread an enum from a caller with the active class; "" if it would not."""
+    for command, sent in active.commands.items():
+        if command in incoming.commands:
+            declared = incoming.commands[command].with_conversions_after(active.version)
+            problem = enum_problem(command, sent, declared)
+            if problem:
+                return f"callers may still have the active class, whose argument {problem}"
+    return ""
 
 
 def _result_problem(incoming: Schema, active: Schema) -> str:

@@ -20,14 +20,44 @@ def enum_problem(path: str, stored: Shape, declared: Shape) -> str:
     Args:
         path: Names the value in the message.
     """
-    for enum_path, old, new in _corresponding_shapes(path, stored, declared):
-        is_converted = new.kind == "enum" and new.conversions
-        # Without a common value, these are different alternatives of a union, or decoding fails.
-        if is_converted or set(old.members.values()).isdisjoint(new.members.values()):
-            continue
-        problem = _moved_member(old, new) or _ambiguous_rename(old, new)
+    for place, old, new in _corresponding_shapes(path, stored, declared):
+        problem = _member_problem(old, new)
+        if not problem and new.conversions:
+            problem = _relocated_enum_problem(old, new)
         if problem:
-            return f"{enum_path} {problem}"
+            return f"{place} {problem}"
+    return ""
+
+
+def _member_problem(stored: Shape, declared: Shape) -> str:
+    """Compare the members of two shapes, but not those of their parts."""
+    if declared.kind == "enum" and declared.conversions:
+        return ""
+    # Without a common value, these are different alternatives of a union, or decoding fails. But an
+    # ``IntFlag`` also decodes the bits that it has no name for.
+    has_common_value = not set(stored.members.values()).isdisjoint(declared.members.values())
+    if not has_common_value and not stored.flag_bits & declared.flag_bits:
+        return ""
+    return _moved_member(stored, declared) or _ambiguous_rename(stored, declared)
+
+
+def _relocated_enum_problem(stored: Shape, declared: Shape) -> str:
+    """Compare the enums that the conversion of a record may have put elsewhere, as by renaming an attribute.
+
+    The schema has no names of classes. So among the enums in new places, the successor of a stored enum is
+    the one that shares the most names with it.
+    """
+    kept = [pair for _, *pair in _corresponding_shapes("", stored, declared) if pair[0].kind == pair[1].kind]
+    removed = [part for part in stored.nested() if part.members and all(part is not old for old, _ in kept)]
+    added = [part for part in declared.nested() if part.members and all(part is not new for _, new in kept)]
+    for old in removed:
+        shared_counts = [len(old.members.keys() & new.members.keys()) for new in added]
+        if any(shared_counts):
+            most = max(shared_counts)
+            successors = [new for new, count in zip(added, shared_counts, strict=True) if count == most]
+            problems = [_member_problem(old, new) for new in successors]
+            if all(problems):
+                return problems[0]
     return ""
 
 

@@ -94,6 +94,43 @@ def test_conversion_of_another_class_does_not_permit_new_numbers() -> None:
     assert REMEDY in deploy_edit("item", OLD, union, version=2, convert=conversion(Euros, 2, dict))
 
 
+@pytest.mark.parametrize(("name", "wrapper"), [("status", "nothing"), ("part", "list"), ("part", "model")])
+def test_enum_that_a_conversion_moves_is_compared(name: str, wrapper: str) -> None:
+    def move(old: dict[str, Any]) -> dict[str, Any]:
+        return {name: {"nothing": old["part"], "list": [old["part"]], "model": old}[wrapper]}
+
+    def deploy_move(state: Typed, **options: Any) -> str:
+        part = WRAPPERS[wrapper](state)
+        order = make_dataclass("Order", [(name, part.kind)])
+        options["move"] = conversion(order, 2, move)
+        new = Typed(order, order(part.value))
+        return deploy_edit("item", WRAPPERS["dataclass"](OLD), new, version=2, **options)
+
+    assert REMEDY in deploy_move(INSERTED)
+    assert not deploy_move(paid({"NEW": 1, "CANCELLED": 3, "PAID": 2}))
+    assert not deploy_move(INSERTED, renumber=conversion(INSERTED.kind, 2, renumber))
+
+
+def test_moved_enum_is_not_mistaken_for_another_with_a_common_name() -> None:
+    refund = enum("PAID DENIED")
+    order = make_dataclass("Order", [("status", OLD.kind), ("refund", refund, refund.DENIED)])
+    move = conversion(order, 2, lambda old: {"status": old["part"]})
+    new = Typed(order, order(OLD.value))
+    assert not deploy_edit("item", WRAPPERS["dataclass"](OLD), new, version=2, move=move)
+
+
+def test_flag_is_compared_even_if_all_its_values_change() -> None:
+    old, new = (WRAPPERS["dataclass"](paid({"PAID": value}, IntFlag)) for value in (2, 4))
+    assert REMEDY in deploy_edit("item", old, new, version=2, convert=conversion(new.kind, 2, dict))
+
+
+def test_enum_that_only_callers_send_is_compared() -> None:
+    harness = Harness(Store("timer", OLD).machine)  # no timer is set
+    assert REMEDY in harness.deploy(Store("timer", INSERTED).machine)
+    convert = conversion(INSERTED.kind, 2, renumber)
+    deploy(harness, Store("timer", INSERTED, version=2, convert=convert).machine)
+
+
 def test_enum_of_a_discriminator_is_compared() -> None:
     def models(typed: Typed) -> Typed:
         union: Any = None
