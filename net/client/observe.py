@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Generic, NamedTuple, TypeVar
 
+import trio
+
 from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
 from tercet.net.connections.backoff import Backoff
 
@@ -64,16 +66,18 @@ class Observer(Generic[View]):
         self._returned_state: View | None = None  # the latest one; None can also be a state
         #: The read after which to wait for a change. None: read again without a wait.
         self._last_read: _LastRead | None = None
+        self._stepping = trio.Lock()  # concurrent steps take turns
 
     def __aiter__(self) -> Observer[View]:
         return self
 
     async def __anext__(self) -> View:
         """Return the state once it differs from the last one returned. A cancelled call loses nothing."""
-        if self._has_returned_state or self._waits_for_first_state:
-            return await self._next_state()
-        with self._client.opening("a watch"):
-            return await self._next_state()
+        async with self._stepping:
+            if self._has_returned_state or self._waits_for_first_state:
+                return await self._next_state()
+            with self._client.opening("a watch"):
+                return await self._next_state()
 
     async def _next_state(self) -> View:
         """Wait for a change and load the state, until that is a new one. Retry transient errors.

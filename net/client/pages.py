@@ -48,18 +48,19 @@ class Pages(Generic[AnyStr]):
         self._revision = revision
         self._after: AnyStr | None = None
         self._more = True
+        self._stepping = trio.Lock()  # concurrent steps take turns
 
     def __aiter__(self) -> Pages[AnyStr]:
         return self
 
     async def __anext__(self) -> Listing[AnyStr]:
-        if not self._more:
-            await trio.lowlevel.checkpoint()
-            raise StopAsyncIteration
-        page = await read_range(
-            self._client, None, self._prefix, self._size, self._revision, self._after, self._serializable
-        )
-        self._revision = page.revision
-        self._more = page.more
-        self._after = page[-1].key if page else None
-        return page
+        async with self._stepping:
+            if not self._more:
+                raise StopAsyncIteration
+            page = await read_range(
+                self._client, None, self._prefix, self._size, self._revision, self._after, self._serializable
+            )
+            self._revision = page.revision
+            self._more = page.more
+            self._after = page[-1].key if page else None
+            return page

@@ -300,6 +300,7 @@ class Subscription(Generic[E]):
         self._decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
+        self._stepping = trio.Lock()  # concurrent steps take turns
 
     @property
     def position(self) -> int | None:
@@ -336,8 +337,13 @@ class Subscription(Generic[E]):
             Rejected: The state machine is unknown, the user may not read its events, or the next event
                 cannot be converted or decoded. Or a version after this program's has converted its class.
                 The position then stays before that event.
+            LeaseLost, Conflict: The consumer of a named subscription has lost its turn.
         """
-        await trio.lowlevel.checkpoint()
+        async with self._stepping:
+            await trio.lowlevel.checkpoint_if_cancelled()  # while this task was acquiring the lock
+            return await self._next_event()
+
+    async def _next_event(self) -> tuple[int, E]:
         backoff = Backoff(self._client.world)
         while not self._fetched:
             try:
@@ -519,17 +525,16 @@ class NamedSubscription(Subscription[E]):
                     self._held = None
                 self._fetched.clear()
 
-    async def __anext__(self) -> tuple[int, E]:
-        """Return the next event and its number. Raises as ``Subscription`` and as ``acknowledge``."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # a loss cancels this call like any other
+    async def _next_event(self) -> tuple[int, E]:
         self._require_turn().check()
-        self._delivered, event = await super().__anext__()
+        self._delivered, event = await super()._next_event()
         return self._delivered, event
 
     async def acknowledge(self, number: int) -> None:
         """Record that the events up to ``number`` are processed, so that no consumer gets them again.
 
-        It waits while the cluster is unreachable, until the consumer loses its turn.
+        It waits while the cluster is unreachable, until the consumer loses its turn. If tasks share the
+        subscription, this also covers the earlier events that other tasks are still processing.
 
         Args:
             number: The number of a delivered event.

@@ -38,6 +38,7 @@ class WatchStream(Generic[AnyStr]):
         self._watch = watch
         self._read: Reader[AnyStr] = read
         self._buffered: deque[Event[AnyStr]] = deque()
+        self._stepping = trio.Lock()  # concurrent steps take turns
 
     async def __aenter__(self) -> WatchStream[AnyStr]:
         if self._opened:
@@ -66,11 +67,14 @@ class WatchStream(Generic[AnyStr]):
             ClusterRestored: The cluster was restored or replaced. Recover as from ``Compacted``.
             WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
-        await self.__aenter__()  # a checkpoint, also if events are buffered
-        while not self._buffered:
-            batch = await self._watch.receive()
-            self._buffered.extend(event_of(event, self._read) for event in batch.events)
-        return self._buffered.popleft()
+        async with self._stepping:
+            await trio.lowlevel.checkpoint_if_cancelled()  # while this task was acquiring the lock
+            if not self._opened:
+                await self.__aenter__()
+            while not self._buffered:
+                batch = await self._watch.receive()
+                self._buffered.extend(event_of(event, self._read) for event in batch.events)
+            return self._buffered.popleft()
 
 
 def next_revision_of(stream: WatchStream[AnyStr]) -> int:

@@ -1,5 +1,7 @@
 """Every async call of the public API is a checkpoint, and has no effect if it starts in a cancelled scope.
 
+Concurrent steps of an iterator take turns.
+
 Each member needs a row in ``CALLS``, ``BLOCKS`` or ``ITERATORS``. Words after its name label a variant.
 """
 
@@ -218,5 +220,59 @@ def test_call_is_a_checkpoint_and_has_no_effect_if_cancelled(row: str, client: s
             scope = tercet.member("own", data_dir="own", machines=[Ticker])
         async with scope as db, open_objects(world, db) as env:
             await check_row(env, row)
+
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker]).run(test)
+
+
+async def enter_briefly(block: Any) -> None:
+    """Stay in ``block`` until the consumers of ``check_concurrent_steps`` have ended."""
+    async with block:
+        await trio.sleep(1.5)
+
+
+#: Makes each iterator yield one more item. None: it has no further items.
+CHANGES: dict[str, Row | None] = {
+    "Client.pages": None,
+    "Client.watch": lambda env: env.db.put("data/3", ""),
+    "Client.views": lambda env: env.db.put("data/3", ""),
+    "Client.subscribe": lambda env: env.db.call(Ticker.tick),
+    "Client.subscribe named": lambda env: env.db.call(Ticker.tick),
+    "Client.leadership": None,
+    "Election.leaders": lambda env: env.leader.proclaim("busy"),
+    "Registry.changes": lambda env: enter_briefly(env.db.registry("web").register("a")),
+    "Spread.changes": lambda env: enter_briefly(env.db.spread("work", [], append, env.effects)),
+}
+
+
+async def check_concurrent_steps(env: Any, row: str) -> None:
+    create, count = ITERATORS[row]
+    items = create(env)
+    received = []
+
+    async def consume(seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            async for item in items:
+                received.append(repr(item))
+
+    async with trio.open_nursery() as nursery:
+        for seconds in (0.5, 0.5, 3, 3, 3):  # the other steps must outlive a cancelled one
+            nursery.start_soon(consume, seconds)
+        await trio.sleep(2)
+        assert len(received) == count
+        if change := CHANGES[row]:
+            await change(env)
+            count += 1
+    assert len(received) == len(set(received)) == count
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("row", ITERATORS)
+def test_concurrent_steps_get_each_item_once(row: str) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        scope: Any = tercet.connect(timeout=1)  # a step must be able to wait for longer than that
+        if row == "Client.leadership":
+            scope = tercet.member("own", data_dir="own", machines=[Ticker])
+        async with scope as db, open_objects(world, db) as env:
+            await check_concurrent_steps(env, row)
 
     tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker]).run(test)
