@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
+from tercet.net.client.rpc.errors import ConnectionLost
+
 from tests.support.net.client.recipes import (
     RecipeEnv,
     recipe_test,
@@ -71,3 +73,15 @@ async def test_waiter_with_a_late_read_finds_its_slot_in_the_mirror(env: RecipeE
     await settle()
     assert states(*waiters) == ["inside", "entering"]
     assert [read.serializable for read in env.client.requests["Range"]] == [True]  # no load on the leader
+
+
+@recipe_test
+async def test_slot_that_is_freed_while_the_watch_is_broken_is_taken(env: RecipeEnv) -> None:
+    holders = [await env.enter(env.other.semaphore("s", 2)) for _ in range(2)]
+    with env.client.delaying("Watch"):
+        waiter = await env.enter(env.db.semaphore("s", 2))
+        await holders[0].leave()
+        env.client.errors["Watch"].append(ConnectionLost("the watch has ended"))
+    await trio.sleep(0.5)
+    assert env.client.calls.count("Range") == 2  # only the second read shows the free slot
+    assert waiter.state == "inside"
