@@ -38,11 +38,12 @@ from .recipes.work.attempt import Attempt
 from .recipes.work.supervisor import WorkerSupervisor, worker_config
 from .retry_queue import RetryQueues
 from .rpc.client import RpcClient
+from .rpc.reads import GETS
 from .rpc.values import Compare, Delete, DeleteResult, KeyValue, Member, Put, Status
 from .state_machines import NamedSubscription, Subscription, call_machine
 from .transaction import Transaction, run_transaction
 from .txn_builder import TxnOp, TxnResult, run_txn
-from .values import Listing
+from .values import Listing, key_value_of
 from .watch import WatchStream
 
 if TYPE_CHECKING:
@@ -213,8 +214,12 @@ class Client:
 
     async def entry(self, key: AnyStr, *, serializable: bool = False) -> KeyValue[AnyStr] | None:
         """Return a key's value with its revisions, version and lease, or None if the key does not exist."""
-        rows = await self.range(key, serializable=serializable)
-        return rows[0] if rows else None
+        if serializable:  # a batch is a transaction, which a learner rejects and a proxy does not cache
+            rows = await self.range(key, serializable=True)
+            return rows[0] if rows else None
+        (encoded_key, _), read = span_of(key, None)
+        found = await self._client.reads.read(GETS, encoded_key)
+        return key_value_of(found[0], read) if found else None
 
     async def range(
         self,

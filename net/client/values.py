@@ -7,6 +7,8 @@ from typing import AnyStr, Generic, overload
 
 import msgspec
 
+from tercet.core.wire.proto import kv_pb2
+
 from .encoding import Reader
 from .rpc import values
 from .rpc.values import KeyValue
@@ -79,7 +81,7 @@ class Listing(Sequence[KeyValue[AnyStr]]):
         return {row.key: row.value for row in self._rows}
 
 
-def key_value_of(stored: KeyValue[bytes], read: Reader[AnyStr]) -> KeyValue[AnyStr]:
+def key_value_of(stored: KeyValue[bytes] | kv_pb2.KeyValue, read: Reader[AnyStr]) -> KeyValue[AnyStr]:
     """Convert a stored key-value pair to the caller's string type."""
     return KeyValue(
         read(stored.key),

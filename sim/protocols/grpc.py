@@ -241,13 +241,16 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     elif name == "Attempts":
         exchange.lease = request.worker
     elif name in ("Call", "CallMany"):
+        if name == "Call":
+            calls = [request]
+            exchange.is_write = bool(request.session.id or request.idempotency_key)
+        else:
+            calls = request.calls or request.calls_with_options or [request.queries]
+            exchange.is_write = not request.HasField("queries")
         # A method is code, and not one of many keys. So it is no subject, which may become a wildcard.
-        calls = [request] if name == "Call" else (request.calls or request.calls_with_options)
         exchange.pattern = " ".join(["Call", *sorted(f"{call.machine}.{call.method}" for call in calls)])
         exchange.subject = ""
         exchange.is_routine = all(call.method.endswith(_ROUTINE_METHODS) for call in calls)
-        is_query = name == "Call" and not request.session.id and not request.idempotency_key
-        exchange.is_write = not is_query
     elif name == "Txn":
         exchange.lease = max((operation.request_put.lease for operation in request.success), default=0)
         kinds = _kinds_of_operations(request.success)

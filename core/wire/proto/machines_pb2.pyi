@@ -251,12 +251,16 @@ Global___CallResponse: _TypeAlias = CallResponse  # noqa: Y015
 
 @_typing.final
 class CallManyRequest(_message.Message):
-    """Exactly one of the fields is set."""
+    """Exactly one of calls, calls_with_options and queries is set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CALLS_FIELD_NUMBER: _builtins.int
     CALLS_WITH_OPTIONS_FIELD_NUMBER: _builtins.int
+    QUERIES_FIELD_NUMBER: _builtins.int
+    SERIALIZABLE_FIELD_NUMBER: _builtins.int
+    serializable: _builtins.bool
+    """only with queries; as in a CallRequest"""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Calls]: ...
     @_builtins.property
@@ -266,15 +270,24 @@ class CallManyRequest(_message.Message):
         (FAILED_PRECONDITION). After either error, send each command with Call.
         """
 
+    @_builtins.property
+    def queries(self) -> Global___Calls:
+        """Calls of one query, without a session or options. The member runs them itself, without a log entry. The response
+        may have only the first results, if they are slow or large, or none, if the member lacks the active class. Send
+        the other queries with Call. An older member rejects the request as empty (INVALID_ARGUMENT).
+        """
+
     def __init__(
         self,
         *,
         calls: _abc.Iterable[Global___Calls] | None = ...,
         calls_with_options: _abc.Iterable[Global___Calls] | None = ...,
+        queries: Global___Calls | None = ...,
+        serializable: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["queries", b"queries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "calls_with_options", b"calls_with_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "calls_with_options", b"calls_with_options", "queries", b"queries", "serializable", b"serializable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,7 +52,7 @@ class GatewayClient(RpcClient):
         settings = DialSettings(like.endpoints, like.request_timeout)
         super().__init__(lambda _: Connector(like.world, settings, open_channel), login)
         self._has_range_stream = False  # not supported by the gateway
-        self.commands.batches = False
+        self.batches = False
 
 
 class _GatewayContext:

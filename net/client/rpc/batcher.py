@@ -1,4 +1,4 @@
-"""Batch concurrent state machine calls on one connection into one ``CallMany`` RPC.
+"""Batch concurrent commands on one connection into one ``CallMany`` RPC.
 
 A single call is sent immediately. While its request is in flight, later calls accumulate in a batch, which is
 sent when that request completes or after ``WAIT_SECONDS``. Callers that receive a result and immediately call
@@ -354,11 +354,11 @@ class CallBatcher:
                 return result
             # The leader may have run only the first calls of the batch.
             if result.message == NOT_STARTED.message:
-                raise _copy_of(NOT_STARTED)
+                raise copy_of(NOT_STARTED)
             return None if result.message == RESPONSE_FULL.message else result
         if batch.call_count > 1 and _may_be_caused_by_one_call(batch.error):
             return None  # the cause may be another call, so this one must be sent on its own
-        raise _copy_of(batch.error)
+        raise copy_of(batch.error)
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""
@@ -391,7 +391,7 @@ def _may_be_caused_by_one_call(error: TercetError) -> bool:
     return isinstance(error, RpcError) and error.code in _PER_CALL_CODES
 
 
-def _copy_of(error: TercetError) -> TercetError:
+def copy_of(error: TercetError) -> TercetError:
     """Return an equal error, so that each caller of a batch raises its own exception object."""
     if isinstance(error, RpcError):
         return rpc_error(error.code, error.message)

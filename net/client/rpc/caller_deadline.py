@@ -25,6 +25,7 @@ from .retry import RetryState
 _ROUNDING_SECONDS: Final = 0.01  # Fixed: it is no timeout.
 
 #: If the caller runs on another event loop: returns the seconds until that loop cancels the current task.
+#: In the task that sends a batch of reads: the seconds until its last caller is cancelled.
 BRIDGED_TIMEOUT: Final = ContextVar[Callable[[], float] | None]("bridged_timeout", default=None)
 
 

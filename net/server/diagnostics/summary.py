@@ -210,13 +210,13 @@ def summarize(path: str, message: bytes) -> Summary:
 
 
 def summarize_batch(message: bytes) -> Iterator[Summary]:
-    """Describe each group of a ``CallManyRequest``. An empty or malformed request has one summary."""
+    """Describe each group of commands in a ``CallManyRequest``. An empty or malformed one has one summary."""
     try:
         request = machines_pb2.CallManyRequest.FromString(message)
     except DecodeError:
         request = machines_pb2.CallManyRequest()
     groups = request.calls or request.calls_with_options
-    if not groups:
+    if not groups and not request.HasField("queries"):
         yield Summary("CallMany", [], {})
     # A request with more groups is invalid, but it may be cancelled before it is rejected.
     for group in groups[:CALLS_MAX]:

@@ -3,6 +3,10 @@
 Each client has a queue for each method, and the queues take turns. After a slow query, its queue lets the
 others go first for a while. So a program's lookups pass its scans, and the scans still make progress.
 
+A request is a batch of calls of one method, and a single query is a batch of one. If the calls are slow or
+their results are large, the batch ends early, with the results that it has. The client sends the other calls
+by themselves, so that each has its own deadline and can be cancelled.
+
 Large responses stay in memory until the client reads them, so the queries of a client wait while it has a
 backlog. If the member has no memory for a result (``net.common.response_memory``), the result is discarded,
 and the query runs again once that much is reserved.
@@ -31,9 +35,9 @@ from ...common.fairness import Shares
 from ...common.response_memory import SMALL_BYTES, account_of
 from ...common.wakeup import Waker
 from ...statemachine.call_log import CallLog, UserCodeJob
-from ...statemachine.crash_guard import CrashGuard
+from ...statemachine.crash_guard import CALLS_PER_WRITE, GIVEN_UP, CrashGuard
 from ...statemachine.definition import Definition
-from ...statemachine.errors import Failure
+from ...statemachine.errors import Outcomes
 from ...statemachine.fingerprints import call_fingerprints
 from ...statemachine.layout import SCHEMAS, Rows, Time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
@@ -48,6 +52,8 @@ _QUERIES_PER_JOB: Final = 64
 _RESULT_BYTES_PER_JOB: Final = 1 << 20
 #: After a slow query, its queue gives way for this multiple of the query's duration.
 _DEFERRAL_FACTOR: Final = 2
+#: A batch continues in no further job once it has run for this long.
+_BATCH_SECONDS: Final = 0.02  # Fixed: it is no timeout.
 _POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
 
 
@@ -58,17 +64,29 @@ class _QueueKey(NamedTuple):
 
 
 class _Query(msgspec.Struct):
-    """A query that waits or runs. ``outcome`` is None until it has run."""
+    """A request that waits or runs, with one or more calls of a query method."""
 
     call: UnaryCall
     request: Request
     done: Done
     queue_key: _QueueKey
     deadline: float  # the start deadline, in monotonic seconds
-    outcome: bytes | Failure | None = None
+    outcomes: Outcomes = []  # of the calls that have run
+    result_bytes: int = 0  # of the outcomes
     reserved_bytes: int = 0  # in its connection's account
     seconds: float = 0.0  # for which it has run
     deferred_until: float = -inf  # other queues go first until this monotonic time
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether it gets its response after a job. Large results cannot wait: no account covers them yet."""
+        is_complete = len(self.outcomes) == len(self.request.groups[0].arguments)
+        return is_complete or self.seconds >= _BATCH_SECONDS or self.result_bytes > SMALL_BYTES
+
+    def discard_outcomes(self) -> None:
+        self.outcomes = []
+        self.result_bytes = 0
+        self.seconds = 0.0
 
     def release(self) -> None:
         if self.reserved_bytes:
@@ -107,7 +125,7 @@ class Queries:
         self._waker = Waker()
 
     def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
-        """Queue a request with one query of a class that this member has, and call ``done`` at most once."""
+        """Queue the calls of one query of a class that this member has, and call ``done`` at most once."""
         if not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX, request.size):
             done(rpc_errors.TOO_MANY_REQUESTS)
             return
@@ -190,7 +208,10 @@ class Queries:
         elif query.deadline <= self._world.clock.monotonic():
             query.done(rpc_errors.NOT_STARTED)
         elif not self._has_active_class(calls.machine):
-            self._forward(query.call, query.request, query.done)
+            if len(calls.arguments) == 1:
+                self._forward(query.call, query.request, query.done)
+            else:  # the leader would run the whole batch before its next command
+                query.done(Response(self._replica.machine.revision, [query.outcomes]))
         elif not query.call.responded:
             return True
         query.release()
@@ -214,7 +235,7 @@ class Queries:
         return definition.bind(active)
 
     async def _run_job(self, queries: list[_Query]) -> None:
-        """Run queries as one job of user code, and respond. Those that it did not reach are queued again."""
+        """Run queries as one job of user code, and respond. Those that it did not finish are queued again."""
         revision = self._replica.machine.revision
         log = CallLog()
         self._is_closed = False
@@ -222,12 +243,12 @@ class Queries:
         await self._world.user_code.run(job, self._call_seconds, self._close_job)
         log.publish(self._world.probe)
         for query in reversed(queries):
-            if query.outcome is None:  # it keeps its place, so that the oldest query is always first
+            if not query.is_finished:  # it keeps its place, so that the oldest query is always first
                 self._queued_bytes.add(query.call.client, query.request.size)
                 self._queues[query.queue_key].appendleft(query)
         for query in queries:
-            if query.outcome is not None:
-                self._respond(query, revision, query.outcome)
+            if query.is_finished:
+                self._respond(query, revision)
                 # Only the queues whose queries have run have had their turn.
                 if queue := self._queues.pop(query.queue_key, None):
                     if self._is_closed:  # the job was slow
@@ -235,19 +256,19 @@ class Queries:
                         queue[0].deferred_until = self._world.clock.monotonic() + deferral
                     self._queues[query.queue_key] = queue
 
-    def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
+    def _respond(self, query: _Query, revision: int) -> None:
         """Respond to a query. If there is no memory for a large result, discard it and retry the query."""
-        size = len(outcome) if isinstance(outcome, bytes) else 0
+        size = query.result_bytes
         needs_more_memory = size > SMALL_BYTES and size > query.reserved_bytes
         if needs_more_memory:
             if not account_of(query.call.client).try_add(size - query.reserved_bytes):
                 query.release()
-                query.outcome = None
+                query.discard_outcomes()
                 self._queued_bytes.add(query.call.client, query.request.size)
                 self._requeue_with_memory(query, size)
                 return
             query.reserved_bytes = size
-        query.done(Response(revision, [[outcome]]))
+        query.done(Response(revision, [query.outcomes]))
         if query.reserved_bytes:
             self._flush()  # the transport takes over the memory
             query.release()
@@ -256,38 +277,54 @@ class Queries:
         self._is_closed = True
 
     def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> UserCodeJob:
-        """Yield a transaction per query to the runner of user code, and store the outcome that it sends.
+        """Yield a transaction per call to the runner of user code, and store the outcome that it sends.
 
         The job ends early if the runner has closed it, or once its results reach ``_RESULT_BYTES_PER_JOB``.
         """
-        clock = self._world.clock.monotonic
         result_bytes = 0
         self._guard.start_job(log)
         for query in queries:
-            calls = query.request.groups[0]
-            _, definition = self._bound_classes[calls.machine]
-            assert definition is not None
-            if mismatch := version_failure(definition, calls):
-                query.outcome = mismatch
-                log.record_metrics(calls.machine, calls.method, 1, 1, 0.0)
-                continue
-            scope = Scope(definition, rows, Time())
-            function = definition.methods[calls.method]
-            call = Transaction(scope, function, calls.arguments[0])
-            [fingerprint] = call_fingerprints(function.fingerprint, [call.arguments])
-            started = clock()
-            outcome = yield from self._guard.run(call, fingerprint)
-            failure = log.log_and_return_failure(call, outcome)
-            result = failure or outcome.result  # type: ignore[union-attr]
-            query.outcome = result
-            query.seconds = clock() - started
-            log.record_metrics(calls.machine, calls.method, 1, failure is not None, query.seconds)
-            result_bytes += len(result) if isinstance(result, bytes) else 0
+            yield from self._evaluate_calls(query, rows, log)
+            result_bytes += query.result_bytes
             if self._is_closed or result_bytes >= _RESULT_BYTES_PER_JOB:
                 break
         evidence = self._guard.end_job()
         if evidence is not None:
             self._guard.on_committed(evidence)  # the outcome of a query needs no entry
+
+    def _evaluate_calls(self, query: _Query, rows: Rows, log: CallLog) -> UserCodeJob:
+        """Run at least one of the remaining calls of a request, as in ``_evaluate``."""
+        calls = query.request.groups[0]
+        remaining = calls.arguments[len(query.outcomes) :]
+        _, definition = self._bound_classes[calls.machine]
+        assert definition is not None
+        if mismatch := version_failure(definition, calls):
+            query.outcomes += [mismatch] * len(remaining)
+            log.record_metrics(calls.machine, calls.method, len(remaining), len(remaining), 0.0)
+            return
+        scope = Scope(definition, rows, Time())
+        function = definition.methods[calls.method]
+        fingerprints = call_fingerprints(function.fingerprint, remaining)
+        started = self._world.clock.monotonic()
+        count = admitted = errors = 0
+        for arguments in remaining:
+            if count >= admitted:
+                admitted = count + self._guard.admit(fingerprints[count : count + CALLS_PER_WRITE])
+            call = Transaction(scope, function, arguments)
+            outcome = (yield call) if count < admitted else GIVEN_UP
+            count += 1
+            result = log.log_and_return_failure(call, outcome) or outcome.result  # type: ignore[union-attr]
+            query.outcomes.append(result)
+            if isinstance(result, bytes):
+                query.result_bytes += len(result)
+            else:
+                query.result_bytes += len(result.message) + len(result.exception)
+                errors += 1
+            if self._is_closed or query.result_bytes >= _RESULT_BYTES_PER_JOB:
+                break
+        seconds = self._world.clock.monotonic() - started
+        query.seconds += seconds
+        log.record_metrics(calls.machine, calls.method, count, errors, seconds)
 
     @property
     def is_busy(self) -> bool:

@@ -48,6 +48,7 @@ _KEY_FIELDS: Final[Mapping[str, tuple[int, ...]]] = {
 }
 _CALLS: Final = 2  # of a CallManyRequest
 _CALLS_WITH_OPTIONS: Final = 3
+_QUERIES: Final = 4
 _COMPARE: Final = 1  # of a TxnRequest; its other fields are operations
 _COMPARE_KEY: Final = 3
 _NESTED_TXN: Final = 4  # of a RequestOp; its other fields are requests with a key
@@ -74,7 +75,11 @@ def key_of(path: str, request: bytes, rng: Random) -> bytes:
     if numbers is None:
         return b""
     if path == _CALL_MANY:
-        field = _first_field(field, _CALLS) or _first_field(field, _CALLS_WITH_OPTIONS)
+        field = (
+            _first_field(field, _CALLS)
+            or _first_field(field, _CALLS_WITH_OPTIONS)
+            or _first_field(field, _QUERIES)
+        )
     for number in numbers:
         field = _first_field(field, number)
     key = bytes(field[:KEY_BYTES_MAX])

@@ -146,6 +146,11 @@ def put_op(key: bytes, value: bytes = b"secret") -> rpc.RequestOp:
             machines_pb2.CallManyRequest(calls_with_options=[{"machine": "m"}]),
             b"machine/m/",
         ),
+        (
+            "/tercetpb.Machines/CallMany",
+            machines_pb2.CallManyRequest(queries={"machine": "m"}),
+            b"machine/m/",
+        ),
     ],
 )
 def test_key_of_a_request_is_never_a_value_also_if_it_is_truncated(

@@ -45,6 +45,7 @@ from .retry_limits import check_unless_user_changed, is_lowered_in_this_run, may
 
 _REQUEST_TIMEOUT_SECONDS: Final = 1.0
 _BURSTS_PER_ITERATION: Final = 4
+_CONCURRENT_QUERIES: Final = 4  # all but the first share a batch
 #: Calls without a delay share a batch. The others wait for a request that is in flight.
 _START_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
 #: The times after which a call is cancelled; None: never.
@@ -405,7 +406,7 @@ class _CallModel:
     async def _check_run_counts_through_proxy(self) -> None:
         """Query how often each call has run, using the client under test, and check the counts.
 
-        The query randomly names its method by object or by string, and is sometimes only serializable.
+        The queries randomly name their method by object or by string, and are sometimes only serializable.
         """
         # In a third of the cases, the proxy may lose the response, so that the client must retry the query.
         # It also closes the connection, because the client does not repeat a query that may only be slow.
@@ -414,9 +415,14 @@ class _CallModel:
         tokens = list(self.possible_run_counts)
         is_serializable = self.rng.random() < 0.3
         method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
-        query = partial(self.db.call, method_or_name, tokens, serializable=is_serializable)
-        counts = await self.feature.observe("query", query)
-        self._compare_run_counts(tokens, counts, may_be_stale=is_serializable)
+
+        async def check_part(start: int) -> None:
+            part = tokens[start::_CONCURRENT_QUERIES]
+            query = partial(self.db.call, method_or_name, part, serializable=is_serializable)
+            counts = await self.feature.observe("query", query)
+            self._compare_run_counts(part, counts, may_be_stale=is_serializable)
+
+        await self.feature.concurrently(*[partial(check_part, start) for start in range(_CONCURRENT_QUERIES)])
 
     def _compare_run_counts(self, tokens: list[int], counts: list[int], *, may_be_stale: bool) -> None:
         """Check that each call has run as often as its outcome allows.

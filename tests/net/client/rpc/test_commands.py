@@ -162,7 +162,7 @@ async def test_without_a_session_only_a_known_query_is_repeated(proxy: Proxy, ba
 async def test_concurrent_commands_share_a_session_and_if_allowed_a_batch(proxy: Proxy) -> None:
     for batches, batch in [(True, True), (True, False), (False, True)]:
         async with proxy.client() as client, trio.open_nursery() as nursery:
-            client.commands.batches &= batches
+            client.batches &= batches
             for command in [ADD, CLEAR] * 3:
                 nursery.start_soon(partial(client.commands.call, command, "", batch=batch))
         assert len(proxy.requests["OpenSession"]) == 1

@@ -352,6 +352,10 @@ def test_batch_has_a_line_for_each_group_unless_it_is_rejected(field: str) -> No
         async with setting.connect() as db:
             await db.call(Vault.read)
             await trio.sleep(1)  # the leader activates the newest apply version
+            queries = machines_pb2.Calls(machine="vault", method="read", arguments=["", ""])  # have no line
+            await send(
+                db._client, "/tercetpb.Machines/CallMany", machines_pb2.CallManyRequest(queries=queries)
+            )
             for calls in (groups, groups * 100, []):
                 await send(
                     db._client, "/tercetpb.Machines/CallMany", machines_pb2.CallManyRequest(**{field: calls})
