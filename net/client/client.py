@@ -538,6 +538,9 @@ class Client:
         A task is cancelled if its job is deleted, the worker loses its lease, or the block ends. An outage
         does not affect the body: the worker joins again by itself. The block ends after all its tasks.
 
+        A command with the task's own ``held`` never cancels it. If that command deletes the job or marks it
+        as failed, the task continues in its slot, but nothing retries its remaining steps.
+
         Args:
             jobs: The field of the class, as in ``Shop.parcels``.
             task: Called as ``await task(*args, key, value, held)``, where ``held`` is an ``Attempt``.

@@ -86,7 +86,8 @@ class JobTable(Mapping[K, V]):
     by arrival, each to the least busy worker. Keys have the types and the order of those of a ``Table``.
     Values reach the workers as JSON, like the result of a query. ``job_options`` configures the retries.
 
-    ``del table[key]`` deletes a job in any state, and cancels its task. The key can be used again at once.
+    ``del table[key]`` deletes a job in any state, and the key can be used again at once. That cancels the
+    job's task, unless the command was called with that task's ``held``.
 
     A command may change a value in place, or assign ``table[key]`` if the job exists. While the job is
     running, that fails with ``Rejected`` unless the command was called with the attempt's ``held``.
@@ -167,7 +168,7 @@ class JobTable(Mapping[K, V]):
             del self[key]
 
     def fail(self, key: K, error: str) -> None:
-        """Mark a job as failed without further attempts, and cancel its task.
+        """Mark a job as failed without further attempts, and cancel its task as ``del`` does.
 
         This has no effect on a job that has failed. Raises ``KeyError`` if there is none.
         """

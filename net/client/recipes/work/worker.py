@@ -93,10 +93,10 @@ class Worker:
         self._cancelled: list[int] = []  # as in the last response
         self._unsent: list[Report] = []
         self._acknowledged: list[int] = []  # the tokens of the successful reports since the last poll
-        self._running_tasks = 0
+        self._running_tasks: dict[Attempt, None] = {}  # an ordered set; a task may outlast its attempt
         self._is_draining = False
         self._changed = WaitList()
-        # A task whose command has deleted its job has no slot in the cluster, but may still be cleaning up.
+        # A task whose command has deleted its job has no slot in the cluster, but continues.
         self._free_slots = trio.Semaphore(config.slots)
 
     async def join(self) -> None:
@@ -136,7 +136,7 @@ class Worker:
 
     def cancel_tasks(self) -> None:
         """Make each ``held`` lost, so that threads stop too, and so that no return finishes a job."""
-        for held in filter(None, self._attempts.values()):
+        for held in self._running_tasks:
             held.end()
 
     async def leave(self) -> None:
@@ -211,6 +211,8 @@ class Worker:
         for token in self._acknowledged:
             self._attempts.pop(token, None)
         self._acknowledged.clear()
+        for attempt in self._running_tasks:
+            attempt.commands.begin_poll()
         response = await self._poll(min(self._client.request_timeout, self._lease.ttl) / 2)
         if not response.has_worker:
             raise LeaseLost("the cluster no longer has this worker")
@@ -219,8 +221,11 @@ class Worker:
         listed = set(response.tokens)
         running = listed.difference(self._cancelled)
         for token, held in list(self._attempts.items()):
-            if held is not None and token not in running:
-                held.end()
+            if held is not None:
+                if token in running:
+                    held.commands.confirm_running()
+                elif token in listed or not held.commands.may_have_ended_attempt:
+                    held.end()
             if token not in listed:
                 del self._attempts[token]
         for token in self._cancelled:
@@ -253,7 +258,7 @@ class Worker:
                 continue
             held = Attempt(config.definition.name, config.field, token, number, self._lease)
             self._attempts[token] = held
-            self._running_tasks += 1
+            self._running_tasks[held] = None
             tasks.start_soon(self._run_task, key, value, held, name=f"{config.name}: {key!r}")
 
     def _end_without_task(self, report: Report) -> None:
@@ -269,6 +274,8 @@ class Worker:
         try:
             with held.cancel_scope:
                 async with self._free_slots:
+                    if self._is_draining:  # the body has ended while it waited for the slot
+                        return
                     # From here on the attempt counts, also if the task calls ``sys.exit``.
                     report = Report(token, Ending.FAILED, "the task was interrupted")
                     await self._call_task(key, value, held)
@@ -283,7 +290,7 @@ class Worker:
             self._log_failure(key, held, error)
         finally:
             held.end()
-            self._running_tasks -= 1
+            del self._running_tasks[held]
             if self._attempts.get(token) is held:
                 self._unsent.append(report)
             self._changed.wake()

@@ -34,12 +34,13 @@ def test_task_that_an_older_state_lacks_finishes_no_other_job(is_import: bool, t
     returned = []
     may_return = trio.Event()
 
-    async def task(key: int, value: str, held: tercet.Attempt) -> None:
+    async def task(db: tercet.Client, key: int, value: str, held: tercet.Attempt) -> None:
+        await db.call(Queue.change, key, value, held=held)  # this command does not end the attempt
         await may_return.wait()
         returned.append(value)
 
     async def main(env: ClusterEnv) -> None:
-        async with env.connect() as db, db.work(Queue.jobs, task, slots=2, ttl=ttl):
+        async with env.connect() as db, db.work(Queue.jobs, task, db, slots=2, ttl=ttl):
             await db.call(Queue.add, [1], "in the backup")
             await trio.sleep(1)
             snapshot = await save_snapshot(db)

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
 import trio
 
@@ -107,6 +108,61 @@ def test_cancelled_attempt_keeps_its_place_and_cannot_write(slots: int, group: s
             assert (await db.call(Queue.status, 1)).state == "ready"
             await wait_for_counts(db, jobs=0)
         assert outcomes == [("old", True)] and await db.call(Queue.read) == {1: "new"}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("is_in_thread", [False, True])
+def test_task_continues_after_its_command_has_deleted_its_job(backend: str, is_in_thread: bool) -> None:
+    steps = []
+
+    def finish(key: int, held: Attempt) -> None:
+        with tercet.connect_sync() as db:
+            db.call(Queue.finish, key, "done", held=held)
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        steps.append(f"start {key}")
+        if is_in_thread:
+            await anyio.to_thread.run_sync(finish, key, held)
+        else:
+            await db.call(Queue.finish, key, "done", held=held)
+        await anyio.sleep(1)
+        held.check()
+        with pytest.raises(tercet.Conflict):
+            await db.call(Queue.add, [9], held=held)
+        steps.append(f"mail {key}")
+        raise ConnectionError
+
+    async def main() -> None:
+        async with tercet.connect() as db, db.work(Queue.jobs, task, db, slots=1, grace=5):
+            await anyio.sleep(1.7)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1, 2, 3])
+        await world.host("a").run(lambda: anyio.run(main, backend=backend))
+        assert steps == ["start 1", "mail 1", "start 2", "mail 2"]
+        await wait_for_counts(db, 0, jobs=1)
+        assert (await db.call(Queue.status, 3)).attempts == 0
+
+    run(scenario)
+
+
+def test_end_of_the_block_stops_the_thread_of_a_finished_job() -> None:
+    def block(held: Attempt) -> None:
+        for _ in range(100):
+            held.check()
+            time.sleep(0.5)
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        await db.call(Queue.finish, key, "done", held=held)
+        await trio.to_thread.run_sync(block, held)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1])
+        async with db.work(Queue.jobs, task, db, slots=1):
+            await trio.sleep(1)
+        assert world.now < 10
 
     run(scenario)
 
@@ -293,6 +349,28 @@ def test_full_database_drains_and_repeats_no_job_that_needs_space() -> None:
             for filler in range(100, key):
                 await db.call(Queue.cancel, filler)
             await wait_for_counts(db, 60, jobs=0)
+
+    SimulatedWorld(1).run(lambda world: world.host("shop").run(service))
+
+
+@pytest.mark.costly
+def test_worker_that_restarts_in_a_full_database_joins_once_there_is_space() -> None:
+    async def service() -> None:
+        starts: list[int] = []
+        async with tercet.member("n1", machines=[Queue], quota_backend_bytes=1_000_000) as db:
+            async with db.work(Queue.jobs, sleep, 3600.0, starts, slots=1):
+                await db.call(Queue.add, [1])
+                await trio.sleep(0.5)
+                with suppress(tercet.Rejected):
+                    for key in range(100, 200):
+                        await db.call(Queue.add, [key], "x" * 50_000, label="none")
+            async with db.work(Queue.jobs, sleep, 0.0, starts, slots=1):
+                await trio.sleep(5)
+                await wait_for_counts(db, 0, workers=0, running=0, failed=0)
+                for filler in range(100, key):
+                    await db.call("queue.jobs.delete", filler)
+                await wait_for_counts(db, 60, jobs=0)
+        assert starts == [1, 1]
 
     SimulatedWorld(1).run(lambda world: world.host("shop").run(service))
 
