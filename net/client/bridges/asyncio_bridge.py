@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import socket
+import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -492,13 +493,8 @@ class AsyncioProxy:
         bound = bind_task(str(jobs), task, arguments, method="work")
         context = copy_context()
 
-        async def returns_uncancelled(key: object, value: object, held: Attempt) -> bool:
-            await bound(key, value, held)
-            current = asyncio.current_task()
-            return current is not None and not current.cancelling()
-
         async def run_on_asyncio(key: object, value: object, held: Attempt) -> None:
-            run = partial(returns_uncancelled, key, value, held)
+            run = partial(_returns_uncancelled, bound, key, value, held)
             if not await self._thread.call_back(run, claim=held, context=context.copy()):
                 held.end()  # a shutdown that cancels all tasks must not finish their jobs
 
@@ -538,6 +534,23 @@ class AsyncioProxy:
     ) -> None:
         assert self._scope is not None
         await self._scope.leave(error)
+
+
+async def _returns_uncancelled(function: Callable[..., Any], *arguments: object) -> bool:
+    """Await a function, and return False if it has suppressed a cancellation of the current task."""
+    task = asyncio.current_task()
+    assert task is not None
+    if sys.version_info >= (3, 13):
+        await function(*arguments)
+        return not task.cancelling()
+    # An older ``TaskGroup`` leaves its task ``cancelling`` if a child fails after the body has ended.
+    # Unlike that, a shutdown also cancels an unrelated task.
+    unrelated = asyncio.create_task(asyncio.Event().wait())
+    try:
+        await function(*arguments)
+        return not (task.cancelling() and unrelated.cancelling())
+    finally:
+        unrelated.cancel()
 
 
 class _ClaimScope:

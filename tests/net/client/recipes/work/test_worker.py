@@ -307,6 +307,27 @@ def test_only_an_uncancelled_asyncio_task_finishes_its_job(cancels_main: bool) -
     run(scenario)
 
 
+def test_asyncio_task_that_has_handled_the_error_of_a_task_group_finishes_its_job() -> None:
+    async def fail() -> None:
+        raise ConnectionError
+
+    async def task(key: int, value: str, held: Attempt) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as children:
+                children.create_task(fail())
+
+    async def main() -> None:
+        async with tercet.connect() as db, db.work(Queue.jobs, task, slots=1):
+            await asyncio.sleep(0.5)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1])
+        await world.host("a").run(lambda: asyncio.run(main()))
+        await wait_for_counts(db, 0, jobs=0)
+
+    run(scenario)
+
+
 def test_blocked_asyncio_loop_loses_its_jobs() -> None:
     async def task(key: int, value: str, held: Attempt) -> None:
         time.sleep(200)  # noqa: ASYNC251
