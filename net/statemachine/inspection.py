@@ -24,7 +24,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from .codec import encode
 from .conversion import split_stamp
 from .jobs.rows import JobState, JobStatus, field_of, part_name
-from .jobs.stored import INCONSISTENT_ROWS, StoredJobs, stored_job_tables
+from .jobs.stored import INCONSISTENT_ROWS, CancelledAttempt, StoredJobs, stored_job_tables
 from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_event_number, stored_time
 from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
@@ -40,6 +40,7 @@ LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
 _DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # Fixed: a date, the end of the year 9999.
+_CANCELLED_ATTEMPTS_MAX: Final = 10  # listed for each job table
 _PREFIX_CHARACTERS_MAX: Final = 2000  # enough for the JSON of any key
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
@@ -308,8 +309,16 @@ def _describe_job_table(table: StoredJobs) -> rpc.InspectedJobTable:
         workers=len(table.workers),
         slots=table.slots(),
         unserved_labels=table.unserved_labels(),
+        cancelled=table.cancelled_count(),
+        oldest_cancelled=map(_describe_attempt, table.oldest_cancelled(_CANCELLED_ATTEMPTS_MAX)),
         **table.counts(),
     )
+
+
+def _describe_attempt(attempt: CancelledAttempt) -> rpc.InspectedAttempt:
+    key, _is_cut = preview(encode(attempt.key))
+    since_unix_ms = round(min(attempt.since * 1000, _DUE_UNIX_MS_MAX))
+    return rpc.InspectedAttempt(key=key, node=attempt.node, since_unix_ms=since_unix_ms)
 
 
 def _preview_row(row: bytes) -> tuple[str, bool]:

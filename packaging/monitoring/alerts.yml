@@ -223,8 +223,9 @@ groups:
         annotations:
           summary: "A job of {{ $labels.machine }}.{{ $labels.table }} has run for {{ $value | humanizeDuration }}."
           description: >-
-            Its task may hang. `tercetctl machine jobs NAME FIELD --state running` shows the node. Restart that worker
-            or delete the job, and give the task a timeout. Raise this threshold if such a duration is normal.
+            Its task may hang. `tercetctl machine jobs NAME FIELD --state running` shows the node. Delete the job,
+            and restart that worker if the cancelled task keeps its slot.
+            Give the task a timeout. Raise this threshold if such a duration is normal.
 
       - alert: TercetBackupMissing
         expr: >-

@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> None:
-    assert ctl(cluster, "machine show mail").splitlines()[1:] == [
+    assert ctl(cluster, "machine show mail").splitlines()[1:3] == [
         "  outbox = job table (scheduled: 1, ready: 1, running: 1, failed: 1, workers: 1, slots: 2)",
         '    Warning: no worker can take the ready jobs with the label "fax"',
     ]
@@ -54,6 +54,11 @@ def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> No
     assert "1 of 2 jobs are unchanged" in ctl(cluster, "machine delete-job mail outbox 9 2")
     [job] = json.loads(ctl(cluster, "machine jobs mail outbox -w json"))["jobs"]
     assert (job["key"], job["value"], job["state"], job["attempts"]) == (1, "Welcome", "ready", 0)
+    for line in ("machine show mail", "machine jobs mail outbox --state running"):
+        assert 'the cancelled task of the job 2 still has a slot on "n1"' in ctl(cluster, line)
+    table = json.loads(ctl(cluster, "machine jobs mail outbox -w json"))["job_table"]
+    assert table["cancelled"] == 2
+    assert [attempt["key"] for attempt in table["oldest_cancelled"]] == [1, 2]
 
 
 def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluster) -> None:
@@ -105,6 +110,8 @@ def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, 
         cluster.members[1].stop()
         expect(page, f"{FRESHNESS} === 'stale'")
         assert "Your invoice" in page.evaluate(TEXT)
-        __import__("time").sleep(8)
         cluster.members[1].start()
         expect(page, f"{FRESHNESS} === 'current'")
+
+        call_mail(member, "outbox.delete", 2)
+        expect_text(page, "The cancelled task of the job 2 still has a slot on n1")

@@ -1022,6 +1022,8 @@ class InspectedJobTable(_message.Message):
     WORKERS_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     UNSERVED_LABELS_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    OLDEST_CANCELLED_FIELD_NUMBER: _builtins.int
     scheduled: _builtins.int
     """The number of jobs in each state."""
     ready: _builtins.int
@@ -1030,9 +1032,15 @@ class InspectedJobTable(_message.Message):
     workers: _builtins.int
     slots: _builtins.int
     """of all workers, busy or free"""
+    cancelled: _builtins.int
+    """the cancelled attempts whose tasks have not ended, and so still have slots"""
     @_builtins.property
     def unserved_labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of ready jobs that no worker can take; "": jobs without a label"""
+
+    @_builtins.property
+    def oldest_cancelled(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedAttempt]:
+        """at most 10 of those"""
 
     def __init__(
         self,
@@ -1044,14 +1052,43 @@ class InspectedJobTable(_message.Message):
         workers: _builtins.int = ...,
         slots: _builtins.int = ...,
         unserved_labels: _abc.Iterable[_builtins.str] | None = ...,
+        cancelled: _builtins.int = ...,
+        oldest_cancelled: _abc.Iterable[Global___InspectedAttempt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "ready", b"ready", "running", b"running", "scheduled", b"scheduled", "slots", b"slots", "unserved_labels", b"unserved_labels", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "failed", b"failed", "oldest_cancelled", b"oldest_cancelled", "ready", b"ready", "running", b"running", "scheduled", b"scheduled", "slots", b"slots", "unserved_labels", b"unserved_labels", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectedJobTable: _TypeAlias = InspectedJobTable  # noqa: Y015
+
+@_typing.final
+class InspectedAttempt(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """JSON; by now, it may belong to another job"""
+    node: _builtins.str
+    since_unix_ms: _builtins.int
+    """when it was assigned"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        node: _builtins.str = ...,
+        since_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "node", b"node", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectedAttempt: _TypeAlias = InspectedAttempt  # noqa: Y015
 
 @_typing.final
 class InspectedJob(_message.Message):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from heapq import nsmallest
 from itertools import groupby, islice
 from math import isfinite
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -34,6 +35,14 @@ _ROW_DECODERS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
     "groups": msgspec.msgpack.Decoder(GroupRow),
     "header": msgspec.msgpack.Decoder(Header),
 }
+
+
+class CancelledAttempt(NamedTuple):
+    """An attempt that keeps its slot, because its task has not ended yet."""
+
+    key: Any
+    node: str
+    since: float  # when it was assigned, in Unix seconds
 
 
 class _Layout:
@@ -137,15 +146,31 @@ class StoredJobs(JobRows[Any]):
 
     def oldest_ready_since(self) -> float | None:
         """Return the Unix time, to a second, since which a job has been ready; None if none is."""
-        return self._unix_time(next(iter(self.ready_since), None))
+        return next(map(self._unix_time, self.ready_since), None)
 
     def oldest_running_since(self) -> float | None:
-        """Return the Unix time at which the oldest running job was assigned; None if none is running."""
+        """Return the Unix time at which the oldest attempt, even a cancelled one, was assigned; or None."""
         oldest_keys = [key for worker_id in self.workers for key in islice(self._running_keys(worker_id), 1)]
-        return self._unix_time(min((self.jobs[key].since for key in oldest_keys), default=None))
+        times = [self._unix_time(self.jobs[key].since) for key in oldest_keys]
+        times += [attempt.since for attempt in self.oldest_cancelled(1)]
+        return min(times, default=None)
 
-    def _unix_time(self, time: float | None) -> float | None:
-        return None if time is None else time + self.clock_offset - stored_time(self._groups).shift
+    def cancelled_count(self) -> int:
+        """Return the number of cancelled attempts whose tasks have not ended."""
+        return sum(len(worker.cancelled) for worker in self.workers.values())
+
+    def oldest_cancelled(self, count: int) -> Iterator[CancelledAttempt]:
+        """Yield up to ``count`` cancelled attempts, the oldest first."""
+        workers = self.workers
+        cancelled = ((token, worker_id) for worker_id in workers for token in workers[worker_id].cancelled)
+        for token, worker_id in nsmallest(count, cancelled):
+            key, _group = self.attempts[worker_id, token]
+            # The job's row is gone, but ``Scheduler._start_attempt`` has derived the token from the time.
+            assigned_at = token / 1e6 - max(self.clock_offset, 0)
+            yield CancelledAttempt(key, workers[worker_id].node, self._unix_time(assigned_at))
+
+    def _unix_time(self, time: float) -> float:
+        return time + self.clock_offset - stored_time(self._groups).shift
 
     def unserved_labels(self) -> list[str]:
         """Return the labels of ready jobs that no worker takes. "" stands for the jobs without a label."""

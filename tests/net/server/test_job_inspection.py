@@ -138,6 +138,27 @@ def test_metrics_give_counts_and_ages(leader: Harness) -> None:
     }
 
 
+def test_cancelled_attempts_are_visible_until_their_tasks_end(leader: Harness) -> None:
+    def oldest_running_seconds() -> float:
+        samples = job_samples(leader.member.custom.groups, now=1100)
+        return next(sample.value for sample in samples if "oldest_running" in sample.metric)
+
+    leader.time += 20
+    leader.call("jobs.join", 3, "n3", 2, [], 1, 0)
+    for key in reversed(range(12)):
+        leader.call("cancel", key)
+    assert oldest_running_seconds() == 90
+    table = read(leader, field="jobs").fields[0].job_table
+    assert (table.running, table.cancelled) == (0, 12)
+    oldest = [(attempt.key, attempt.node, attempt.since_unix_ms) for attempt in table.oldest_cancelled]
+    assert oldest == [(str(key), "n1" if key < 5 else "n2", 1_010_000) for key in range(10)]
+
+    for worker in (1, 2, 3):
+        leader.call("jobs.report", worker, [], True)
+    assert oldest_running_seconds() == 0
+    assert not read(leader, field="jobs").fields[0].job_table.oldest_cancelled
+
+
 def test_inconsistent_rows_fail_neither_a_scrape_nor_the_overview(leader: Harness) -> None:
     groups = {**leader.member.custom.groups, "queue.jobs:jobs": Group()}
     assert list(job_samples(groups, now=1015))

@@ -106,11 +106,24 @@ def _rewrite_line(rewrite: rpc.InspectedRewrite) -> str:
 
 def _field_document(field: rpc.InspectedField) -> dict[str, Any]:
     if field.HasField("job_table"):
-        table = {**_job_counts(field.job_table), "unserved_labels": list(field.job_table.unserved_labels)}
+        table = _job_table_document(field.job_table)
         return {"name": field.name, "item_count": field.item_count, "job_table": table}
     if field.is_table:
         return {"name": field.name, "item_count": field.item_count}
     return {"name": field.name, "value": json.loads(field.value), "is_cut": field.is_cut}
+
+
+def _job_table_document(table: rpc.InspectedJobTable) -> dict[str, Any]:
+    oldest_cancelled = [
+        {"key": json.loads(attempt.key), "node": attempt.node, "since": attempt.since_unix_ms / 1000}
+        for attempt in table.oldest_cancelled
+    ]
+    return {
+        **_job_counts(table),
+        "unserved_labels": list(table.unserved_labels),
+        "cancelled": table.cancelled,
+        "oldest_cancelled": oldest_cancelled,
+    }
 
 
 def _job_counts(table: rpc.InspectedJobTable) -> dict[str, int]:
@@ -123,7 +136,16 @@ def _job_warnings(table: rpc.InspectedJobTable) -> list[str]:
         f"with the label {json.dumps(label)}" if label else "without a label"
         for label in table.unserved_labels
     ]
-    return [f"Warning: no worker can take the ready jobs {kind}" for kind in kinds]
+    warnings = [f"Warning: no worker can take the ready jobs {kind}" for kind in kinds]
+    for attempt in table.oldest_cancelled:
+        age = timedelta(seconds=max(0, round(time.time() - attempt.since_unix_ms / 1000)))
+        warnings.append(
+            f"Warning: the cancelled task of the job {attempt.key} still has a slot on "
+            f"{json.dumps(attempt.node)} (running for {age})"
+        )
+    if table.cancelled > len(table.oldest_cancelled):
+        warnings.append(f"Warning: in total, {table.cancelled} cancelled tasks still have slots")
+    return warnings
 
 
 def jobs(context: Context) -> None:
@@ -139,7 +161,7 @@ def jobs(context: Context) -> None:
         prefix=context.text("prefix"),
     )
     field = response.fields[0]
-    if not is_json(context) and context.text("state") in ("", "ready"):
+    if not is_json(context) and context.text("state") in ("", "ready", "running"):
         for warning in _job_warnings(field.job_table):
             write_error(f"{warning}\n")
     document = {**_field_document(field), "jobs": [_job_document(job) for job in response.jobs]}

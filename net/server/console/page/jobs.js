@@ -17,8 +17,19 @@ function unservedWarning(labels) {
   return h("p", { class: "alarm" }, `No worker can take the ready jobs ${kinds.join(", or ")}.`);
 }
 
+function cancelledWarnings(table, now) {
+  const lines = table.oldest_cancelled.map(({ key, node, since_unix_ms: since }) => {
+    const age = duration((now - Number(since ?? 0)) / 1000);
+    return `The cancelled task of the job ${key} still has a slot on ${node} (running for ${age}).`;
+  });
+  if (Number(table.cancelled) > lines.length) {
+    lines.push(`In total, ${count(table.cancelled)} cancelled tasks still have slots.`);
+  }
+  return h("div", {}, ...lines.map((line) => h("p", { class: "alarm" }, line)));
+}
+
 /** Return the totals of a job table. The button of each state calls `choose(state)`. */
-export function jobTableSummary(table, chosenState, choose) {
+export function jobTableSummary(table, now, chosenState, choose) {
   const buttons = STATES.map((state) => {
     const isChosen = state === chosenState;
     const attributes = { class: isChosen && "main", "aria-pressed": String(isChosen) };
@@ -28,6 +39,7 @@ export function jobTableSummary(table, chosenState, choose) {
   return [
     h("div", { class: "row" }, buttons, note(workers)),
     table.unserved_labels && unservedWarning(table.unserved_labels),
+    table.oldest_cancelled && cancelledWarnings(table, now),
   ];
 }
 

@@ -131,7 +131,7 @@ class MachinesView {
     const cellsOfJob = (job) => jobCells(machine.name, field, job, now);
     return [
       totalsOf(fields),
-      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row, pages)),
+      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row, pages, now)),
       items && this.#panel(`Items of ${field}`, items, ["Key", "Value"], (item) => [item.key, item.value]),
       jobs && this.#panel(`Jobs of ${field}: ${jobState}`, jobs, JOB_COLUMNS, cellsOfJob),
       this.#panel("Pending timers", timers, ["Due", "Name", "Command"], timerCells),
@@ -139,14 +139,14 @@ class MachinesView {
     ];
   }
 
-  #fieldCells(field, pages) {
+  #fieldCells(field, pages, now) {
     const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
     if (!field.is_table) return [name, field.value];
     if (field.job_table) {
       const chosenState = field.name === pages.field ? pages.jobState : "";
       return [
         name,
-        jobTableSummary(field.job_table, chosenState, (state) => this.#showJobs(field.name, state)),
+        jobTableSummary(field.job_table, now, chosenState, (state) => this.#showJobs(field.name, state)),
       ];
     }
     return [name, button(plural(field.item_count ?? 0, "item"), () => this.#showItems(field.name))];

@@ -43,7 +43,7 @@ def test_operator_reads_and_repairs_jobs_of_a_full_database() -> None:
     assert leader.call("jobs.retry", 5) is None and leader.call("jobs.delete", 3) is None
     assert "has no job 3" in leader.call("jobs.delete", 3).message
     assert stored(leader).counts() == {"scheduled": 0, "ready": 4, "running": 0, "failed": 0}
-    assert stored(leader).oldest_running_since() is None
+    assert stored(leader).oldest_running_since() == 1010  # the cancelled task has not ended
 
 
 class Color(Enum):
