@@ -22,6 +22,7 @@ import tercet
 from tercet.net.client.pages import Pages
 
 from tests.support.net.client.blocks.member import Ticked, Ticker
+from tests.support.net.statemachine.jobs import Queue
 
 #: Takes the result of ``open_objects``.
 Row = Callable[[Any], Any]
@@ -91,6 +92,7 @@ BLOCKS: dict[str, Row] = {
     "Client.semaphore": lambda env: env.db.semaphore("x", 2),
     "Client.barrier": lambda env: env.db.barrier("x", 1),
     "Client.spread": lambda env: env.db.spread("x", ["a"], append, env.effects),
+    "Client.work": lambda env: env.db.work(Queue.jobs, append, env.effects, slots=1),
     "Client.watch block": lambda env: env.db.watch("key"),
     "Client.subscribe block": lambda env: env.db.subscribe(Ticker, Ticked, since=0),
     "Client.subscribe named block": lambda env: env.db.subscribe(Ticker, Ticked, name="x"),
@@ -134,6 +136,7 @@ def async_members() -> set[str]:
 
 def test_every_async_member_has_a_row() -> None:
     exempt = {
+        "Attempt.fenced_call",  # as for ``LockHandle``
         "CommandProgram.wait",  # it awaits ``Program.wait``
         "LockHandle.fenced_call",  # only the writes of the client call it
         "connect_sync",  # ``async with`` only raises a usage error
@@ -217,11 +220,11 @@ def test_call_is_a_checkpoint_and_has_no_effect_if_cancelled(row: str, client: s
     async def test(world: tercet.SimulatedWorld) -> None:
         scope: Any = tercet.connect()
         if client == "embedded":
-            scope = tercet.member("own", data_dir="own", machines=[Ticker])
+            scope = tercet.member("own", data_dir="own", machines=[Ticker, Queue])
         async with scope as db, open_objects(world, db) as env:
             await check_row(env, row)
 
-    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker]).run(test)
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker, Queue]).run(test)
 
 
 async def enter_briefly(block: Any) -> None:
@@ -271,8 +274,8 @@ def test_concurrent_steps_get_each_item_once(row: str) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         scope: Any = tercet.connect(timeout=1)  # a step must be able to wait for longer than that
         if row == "Client.leadership":
-            scope = tercet.member("own", data_dir="own", machines=[Ticker])
+            scope = tercet.member("own", data_dir="own", machines=[Ticker, Queue])
         async with scope as db, open_objects(world, db) as env:
             await check_concurrent_steps(env, row)
 
-    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker]).run(test)
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker, Queue]).run(test)
