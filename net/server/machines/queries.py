@@ -39,7 +39,7 @@ from ...statemachine.crash_guard import CALLS_PER_WRITE, GIVEN_UP, CrashGuard
 from ...statemachine.definition import Definition
 from ...statemachine.errors import Outcomes
 from ...statemachine.fingerprints import call_fingerprints
-from ...statemachine.layout import SCHEMAS, Rows, Time
+from ...statemachine.layout import SCHEMAS, Rows, stored_time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...statemachine.schema import Schema
 from ...statemachine.transaction import Scope, Transaction
@@ -302,7 +302,7 @@ class Queries:
             query.outcomes += [mismatch] * len(remaining)
             log.record_metrics(calls.machine, calls.method, len(remaining), len(remaining), 0.0)
             return
-        scope = Scope(definition, rows, Time())
+        scope = Scope(definition, rows, stored_time(rows))  # ``JobTable.status`` needs its shift
         function = definition.methods[calls.method]
         fingerprints = call_fingerprints(function.fingerprint, remaining)
         started = self._world.clock.monotonic()

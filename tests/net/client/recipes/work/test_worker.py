@@ -15,6 +15,7 @@ import trio
 
 import tercet
 from tercet import Attempt, Client, SimulatedWorld
+from tercet.core.wire.proto.machines_pb2 import ResetTimeRequest
 
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
 
@@ -239,6 +240,19 @@ def test_worker_joins_again_after_an_outage() -> None:
                 await trio.sleep(3)
             await trio.sleep(7)
             assert starts == [1, 1] and (await db.call(Queue.status, 1)).attempts == 2
+
+    run(scenario)
+
+
+def test_status_in_a_query_has_the_unix_time_after_a_reset() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        with world.skew(world.members[0], 86_400):
+            await trio.sleep(5)
+            await db.call(Queue.add, [1])
+        await trio.sleep(5)
+        await db._client.call("/tercetpb.Machines/ResetTime", ResetTimeRequest(), bytes)
+        await db.call(Queue.add, [2])
+        assert (await db.call(Queue.status, 2)).since == pytest.approx(time.time(), abs=1)
 
     run(scenario)
 
