@@ -40,6 +40,7 @@ NOT_PENDING_WORK = {
     "PeerServer": "_accepted _calls",
     "Peers": "peers",
     "RequestRecorder": "paths",
+    "RetentionClock": "_samples",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
     "TableKeyService": "_feeds",
     "TrafficMonitor": "_samples",
