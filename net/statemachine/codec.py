@@ -4,23 +4,26 @@ msgspec converts silently: a tuple under ``Any`` becomes a list, an instance of 
 NaN becomes ``null`` in JSON. Comparing the decoded value with the original, types included, finds all of
 these. An ``int`` where a ``float`` is declared is allowed, as in Python's typing rules.
 
-The *parts* of a value are the elements of a collection or the field values of a record.
+The *parts* of a value are the elements of a collection or the field values of a record. How to find them is
+decided once for each class (``_ClassPlan``). The checks go by a value's class, and not by its declared type,
+because they must find the values that violate their declaration.
 """
 
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator
 from copy import copy
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time, timezone, tzinfo
 from enum import Enum
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import inspect as types
 
+from .constraints import has_only_constraints
 from .models import create_decoder, has_models, is_model, model_as_dict, type_info, walk
 
 #: The types whose values are always read back from JSON unchanged.
@@ -108,6 +111,7 @@ class Codec:
 
     __slots__ = (
         "_decode_with_validators",
+        "_has_only_constraints",
         "_may_have_extra_attributes",
         "_may_have_times",
         "decode",
@@ -127,6 +131,7 @@ class Codec:
         self._decode_with_validators = (
             create_decoder(msgspec.msgpack.Decoder, annotation, validate=True) if self.has_models else None
         )
+        self._has_only_constraints = has_only_constraints(annotation)
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._may_have_extra_attributes = any(
             _accepts_extra_attributes(part) for part in component_types(annotation)
@@ -168,9 +173,12 @@ class Codec:
         Args:
             stored_models: The models that the call has read from the state, which are exempt from validation.
         """
+        validate = self._decode_with_validators
+        if validate and self._has_only_constraints and _is_valid_without_exemptions(value, data, validate):
+            return data  # the validated copy has also shown that the value is read back unchanged
         self._check_round_trip(value, data)
-        if self._decode_with_validators is not None:
-            check_models(value, data, self._decode_with_validators, self.name, stored_models)
+        if validate is not None:
+            check_models(value, data, validate, self.name, stored_models)
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
@@ -256,7 +264,7 @@ def check_times(value: Any, what: str) -> bool:
     pending = [value]
     while pending:
         part = pending.pop()
-        if type(part) in EXACT_IN_JSON:
+        if type(part) in _PRIMITIVES:
             continue
         if not isinstance(part, datetime | time):
             pending.extend(_parts_of(part) or ())
@@ -389,31 +397,36 @@ def _first_difference(
         may_change_type: A built-in value may be decoded as another type, such as a tuple as a list.
         levels_left: How deep the value may be nested. A deeper one raises ``RecursionError``.
     """
-    value_class = type(value)
+    value_class: Any = type(value)
+    plan = _plan_of(value_class)
     if value_class is not type(decoded):
         is_allowed = _is_allowed_type_change(value, decoded, may_change_type)
         return None if is_allowed else _Difference(value, decoded)
-    if value_class in _PRIMITIVES and value == decoded:
-        return None
-    parts = _parts_of(value)
-    if parts is None:
+    if plan.parts_of is None:
         return None if _is_same_leaf_value(value, decoded) else _Difference(value, decoded)
 
     # The value is a collection or a record.
     if levels_left == 0:
         raise RecursionError
-    decoded_parts = _parts_of(decoded)
-    if decoded_parts is None or len(parts) != len(decoded_parts):
+    if value_class is list:
+        parts = value
+        decoded_parts = decoded
+    elif plan.dict_fields and tuple(value.__dict__) == plan.dict_fields == tuple(decoded.__dict__):
+        parts = value.__dict__.values()
+        decoded_parts = decoded.__dict__.values()
+    elif plan.accepts_extra_attributes and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
-    is_builtin_collection = value_class in _CONVERTIBLE_BUILTINS
-    if not is_builtin_collection and _lost_attribute(value, decoded):
+    else:
+        parts = plan.parts_of(value)
+        decoded_parts = plan.parts_of(decoded)
+    if len(parts) != len(decoded_parts):
         return _Difference(value, decoded)
-    if isinstance(value, (set, frozenset)):
+    if plan.is_set:
         decoded_parts = _reordered_to_match(parts, decoded_parts)
         if decoded_parts is None:
             # Some element has no equal counterpart. That is expected if elements may change their type.
             return None if may_change_type else _Difference(value, decoded)
-    for part, decoded_part in zip(parts, decoded_parts, strict=True):
+    for part, decoded_part in zip(parts, decoded_parts):  # noqa: B905 (``strict`` is slow)
         part_class = type(part)
         if part_class in _PRIMITIVES and part_class is type(decoded_part) and part == decoded_part:
             continue  # saves a call for most parts
@@ -444,7 +457,7 @@ def _is_same_leaf_value(value: Any, decoded: Any) -> bool:
     return bool(are_both_nan)
 
 
-def _reordered_to_match(elements: Sequence[Any], decoded_elements: Sequence[Any]) -> list[Any] | None:
+def _reordered_to_match(elements: Collection[Any], decoded_elements: Collection[Any]) -> list[Any] | None:
     """Return the decoded element of a set that equals each original one; None if one has no equal.
 
     Two equal sets may iterate in different orders, so their elements cannot be compared by position.
@@ -463,8 +476,6 @@ def _non_field_attributes(value: Any) -> list[str]:
     declared = field_names(value)
     if declared is None:  # the value is not a record
         return []
-    if tuple(attributes) == declared:  # a shortcut for the usual case
-        return []
     undeclared = []
     for name in attributes:
         # Special attributes, such as ``__orig_class__``, belong to Python or to a library.
@@ -477,11 +488,29 @@ def _non_field_attributes(value: Any) -> list[str]:
 
 def _has_non_field_attributes(value: Any) -> bool:
     """Return whether ``value``, or any record in it, has an attribute that is not a declared field."""
-    if _non_field_attributes(value):
-        return True
-    parts = _parts_of(value) or ()  # the elements of a collection, or the field values of a record
-    # Skip None, bool, int and str (``EXACT_IN_JSON``) to save time, because they contain no record.
-    return any(_has_non_field_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
+    return any(map(_non_field_attributes, _irregular_records(value)))
+
+
+def _irregular_records(value: Any) -> list[Any]:
+    """Return the records in ``value`` whose ``__dict__`` may lack a field, or have another attribute.
+
+    Raises ``RecursionError`` if the value has a cycle.
+    """
+    value_class: Any = type(value)
+    plan = _plan_of(value_class)
+    records: list[Any] = []
+    if plan.parts_of is None:
+        return records
+    if plan.dict_fields and tuple(value.__dict__) == plan.dict_fields:
+        parts = value.__dict__.values()
+    else:
+        parts = plan.parts_of(value)
+        if plan.accepts_extra_attributes:
+            records.append(value)
+    for part in parts:
+        if type(part) not in _PRIMITIVES:
+            records += _irregular_records(part)
+    return records
 
 
 def _lost_attribute(value: Any, decoded: Any) -> str:
@@ -505,22 +534,46 @@ def _is_compared_by_value(value: object) -> bool:
     return any("__eq__" in vars(base) for base in type(value).__mro__ if base is not object)
 
 
-def _parts_of(value: Any) -> Sequence[Any] | None:
-    """Return the elements of a collection or the field values of a record; None for any other value.
+class _ClassPlan(msgspec.Struct, frozen=True):
+    """What the checks need to know about the instances of one class."""
 
-    The parts of a dict are its keys, followed by its values.
-    """
-    if isinstance(value, (list, tuple)):
-        return value
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.astuple(value)
-    if isinstance(value, (dict, FROZEN_DICT)):
-        return [*value, *value.values()]
-    if isinstance(value, set | frozenset):
-        return list(value)
-    names = field_names(value)
-    if names is None:
-        return None
+    parts_of: Callable[[Any], Collection[Any]] | None  # None: they are neither collections nor records
+    accepts_extra_attributes: bool  # they are records with a ``__dict__``
+    dict_fields: tuple[str, ...]  # the usual keys of that ``__dict__``; empty if the parts are elsewhere
+    is_set: bool
+
+
+@lru_cache(1024)
+def _plan_of(kind: Any) -> _ClassPlan:
+    accepts_extra_attributes = is_record_class(kind) and bool(kind.__dictoffset__)
+    names = _field_names_of_class(kind)
+    parts_of: Callable[[Any], Collection[Any]] | None = None
+    dict_fields: tuple[str, ...] = ()
+    if issubclass(kind, list | tuple | set | frozenset):
+        parts_of = tuple
+    elif issubclass(kind, msgspec.Struct):
+        parts_of = msgspec.structs.astuple
+    elif issubclass(kind, (dict, FROZEN_DICT)):
+        parts_of = _keys_and_values
+    elif names is not None:
+        parts_of = partial(_field_values, names)
+        if accepts_extra_attributes:
+            dict_fields = names
+    return _ClassPlan(parts_of, accepts_extra_attributes, dict_fields, issubclass(kind, set | frozenset))
+
+
+def _parts_of(value: Any) -> Collection[Any] | None:
+    """Return the elements of a collection or the field values of a record; None for any other value."""
+    kind: Any = type(value)
+    parts_of = _plan_of(kind).parts_of
+    return None if parts_of is None else parts_of(value)
+
+
+def _keys_and_values(mapping: Any) -> list[Any]:
+    return [*mapping, *mapping.values()]
+
+
+def _field_values(names: tuple[str, ...], value: Any) -> list[Any]:
     # A field may never have been assigned, such as a dataclass field with ``init=False``. It counts as None.
     return [getattr(value, name, None) for name in names]
 
@@ -562,19 +615,11 @@ def fill_defaults(value: Any) -> None:
     ``note`` from its class. msgspec encodes just the attributes that an instance has itself, so without this
     function, a result with that order would lack ``note``.
     """
-    parts = _parts_of(value)  # for a dataclass, the values of all fields, including the inherited defaults
-    if not parts:
-        return
-    if is_dataclass(value):
-        own_attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
-        inherits_some_default = own_attributes is not None and len(own_attributes) < len(parts)
-        if inherits_some_default:
-            names = field_names(value) or ()
-            for name, field_value in zip(names, parts, strict=True):
-                object.__setattr__(value, name, field_value)  # also works on a frozen class
-    for part in parts:
-        if type(part) not in EXACT_IN_JSON:  # None, bool, int and str contain no dataclass
-            fill_defaults(part)
+    for record in _irregular_records(value):
+        names = field_names(record) or ()
+        if is_dataclass(record) and len(vars(record)) < len(names):
+            for name, field_value in zip(names, _field_values(names, record), strict=True):
+                object.__setattr__(record, name, field_value)  # also works on a frozen class
 
 
 def component_types(kind: Any) -> Iterator[types.Type]:

@@ -33,6 +33,7 @@ from .codec import (
     to_json,
 )
 from .compatibility import Candidate
+from .constraints import has_only_constraints
 from .conversion import StampedCodec, StoredForms
 from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
@@ -121,6 +122,7 @@ class Function:
         self._unchecked_result_types = _types_needing_no_check(result_type)
 
         self._result_has_times = has_times(result_type)
+        self._result_has_only_constraints = has_only_constraints(result_type)
         #: Whether a result needs ``fill_defaults`` before it is encoded.
         self._result_has_dataclass_defaults = any(
             map(_is_dataclass_with_default, component_types(result_type))
@@ -167,12 +169,18 @@ class Function:
         what = f"the result of {self.function.__qualname__}"
         if self._result_has_times:
             check_times(result, what)
+        if not result_json.isascii():
+            result_json.decode()  # raises for invalid UTF-8, which a ``msgspec.Raw`` in the result may hold
+        if self._validate_result is not None and self._result_has_only_constraints:
+            try:
+                if self._validate_result(result_json) == result:
+                    return result_json  # the caller decodes the same value without validation
+            except msgspec.ValidationError:
+                pass  # the checks below exempt stored models, or else report the error
         try:
             decoded = self._decode_result(result_json)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
-        if not result_json.isascii():
-            result_json.decode()  # raises for invalid UTF-8, which a ``msgspec.Raw`` in the result may hold
         if decoded != result:
             check_round_trip(result, decoded, what)  # raises unless the inequality is harmless, as with NaN
         if self._validate_result is not None:

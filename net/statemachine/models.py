@@ -8,6 +8,8 @@ Validators run on arguments and before a value is stored. They do not run when a
 a validator that has changed, or that looks at the clock, would make acknowledged data unreadable. For the
 same reason, they do not reject a stored model that a call passes on unchanged (``codec.StoredModels``).
 
+Whatever depends only on a class is decided once: how to build an instance, and which fields can hold models.
+
 This module never imports Pydantic. A program that has not imported it has no models.
 
 The tag of a union of models is their *discriminator*: a field with a single allowed value.
@@ -17,16 +19,22 @@ from __future__ import annotations
 
 import sys
 from collections import abc
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from types import UnionType
 from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import inspect as types
+from msgspec.structs import asdict
+
+#: Turns a generated Struct into its original class. The second argument is as for ``_WireTypes.restore``.
+_Restorer = Callable[[Any, Container[Any] | None], Any]
+#: Creates a record from its field values, by name. The record may keep the dict.
+_Builder = Callable[[dict[str, Any]], Any]
 
 _CONTAINERS: Final = (
     list, tuple, set, frozenset, dict, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set,
@@ -44,12 +52,21 @@ def is_model(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
 
 
-def model_as_dict(value: Any) -> dict[str, Any]:
+def model_as_dict(value: Any) -> Mapping[str, Any]:
     """The ``enc_hook`` of encoders: return the fields of a model. Other values raise ``TypeError``."""
-    kind = type(value)
+    kind: Any = type(value)
+    names = _field_names_of_model(kind)
+    attributes: dict[str, Any] = value.__dict__
+    if tuple(attributes) == names:  # not so if the model has evaluated a ``cached_property``, for example
+        return attributes
+    return {name: getattr(value, name) for name in names}
+
+
+@lru_cache(1024)
+def _field_names_of_model(kind: Any) -> tuple[str, ...]:
     if not is_model(kind):
         raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
-    return {name: getattr(value, name) for name in kind.__pydantic_fields__}
+    return tuple(kind.__pydantic_fields__)
 
 
 def model_as_given(value: Any) -> dict[str, Any]:
@@ -58,17 +75,26 @@ def model_as_given(value: Any) -> dict[str, Any]:
     This is the ``enc_hook`` for arguments. The member's copy of the model then knows which fields were set,
     so Pydantic's ``exclude_unset`` works there.
     """
-    values = model_as_dict(value)
-    for name, field in type(value).__pydantic_fields__.items():
-        if name in value.model_fields_set:
-            continue
-        if _is_single_literal(field.annotation):
-            continue  # it may be the discriminator of a union, which the member needs for decoding
+    values = dict(model_as_dict(value))
+    kind: Any = type(value)
+    given = value.model_fields_set
+    for name, default in _omissible_defaults(kind):
         # A field that was never set can still differ from its default, as after ``model.tags.append(...)``.
         # Omit it only if the member would fill in an equal value.
-        if values[name] == _reproducible_default(field):
+        if name not in given and values[name] == default:
             del values[name]
     return values
+
+
+@lru_cache(1024)
+def _omissible_defaults(model: Any) -> list[tuple[str, Any]]:
+    """Return the name and the default of each field that an argument may omit."""
+    return [
+        (name, _reproducible_default(field))
+        for name, field in model.__pydantic_fields__.items()
+        # A single literal may be the discriminator of a union, which the member needs for decoding.
+        if not field.is_required() and not _is_single_literal(field.annotation)
+    ]
 
 
 def _reproducible_default(field: Any) -> Any:
@@ -89,9 +115,14 @@ def _is_single_literal(annotation: Any) -> bool:
 
 def has_models(annotation: Any) -> bool:
     """Return whether a model occurs anywhere in an annotation. Raises ``NameError`` if it is unresolved."""
+    return bool(outermost_models(annotation))
+
+
+def outermost_models(annotation: Any) -> list[Any]:
+    """Return the models in an annotation, except those inside another model. May raise ``NameError``."""
     if "pydantic" not in sys.modules:
-        return False
-    return any(is_model(part) for part in _annotations_in(annotation, seen={}))
+        return []
+    return [part for part in _annotations_in(annotation, seen={}) if is_model(part)]
 
 
 def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = False) -> Callable[..., Any]:
@@ -111,10 +142,12 @@ def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = Fals
         return decoder_class(annotation).decode  # type: ignore[no-any-return]
     # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
     wire_types = _WireTypes(validate)
-    decode_structs = decoder_class(wire_types.wire_type(annotation)).decode
+    wire_type = wire_types.wire_type(annotation)
+    decode_structs = decoder_class(wire_type).decode
+    restore = wire_types.restorers[wire_type] if _is_record(wire_type) else wire_types.restore
 
     def decode(data: bytes | str, exempt: Container[Any] | None = None) -> Any:
-        return wire_types.restore(decode_structs(data), exempt)
+        return restore(decode_structs(data), exempt)
 
     return decode
 
@@ -147,7 +180,7 @@ def type_info(annotation: Any) -> types.Type:
     # The description refers to the generated Structs. Put the user's classes back in their place.
     for part in walk(info):
         if isinstance(part, types.StructType) and part.cls in wire.originals:
-            part.cls = wire.originals[part.cls].cls
+            part.cls = wire.originals[part.cls]
     return info
 
 
@@ -307,13 +340,6 @@ def _pydantic_config(cls: Any) -> dict[str, Any]:
     return getattr(cls, "__pydantic_config__", {})
 
 
-class _OriginalClass(NamedTuple):
-    """The class for which a Struct was generated."""
-
-    cls: Any
-    tag: dict[str, Any]  # the discriminator of a model, which the Struct has as its tag and not as a field
-
-
 class _WireTypes:
     """Generates the Structs for one annotation, and converts their instances to the declared classes."""
 
@@ -323,7 +349,8 @@ class _WireTypes:
         #: Structs, by the original class and the name of its discriminator field.
         self._generated_structs: dict[tuple[Any, str | None], Any] = {}
         #: The reverse: for each generated Struct, the class into which ``restore`` turns its instances.
-        self.originals: dict[Any, _OriginalClass] = {}
+        self.originals: dict[Any, Any] = {}
+        self.restorers: dict[Any, _Restorer] = {}  # by generated Struct
 
     def wire_type(self, annotation: Any, enclosing_model: Any = None) -> Any:
         """Return an annotation that msgspec can decode in place of ``annotation``.
@@ -397,7 +424,8 @@ class _WireTypes:
 
         # Register the Struct before deriving the types of its fields, which may refer to this very class.
         self._generated_structs[cls, tag_field] = struct
-        self.originals[struct] = _OriginalClass(cls, tag)
+        self.originals[struct] = cls
+        self.restorers[struct] = self._plan_restorer(cls, attributes, tag)
         # The fields of a Pydantic model may have types, such as ``EmailStr``, that need special handling.
         model = cls if is_model(cls) else None
         struct.__annotations__ = {
@@ -421,6 +449,32 @@ class _WireTypes:
         untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
         return msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
 
+    def _plan_restorer(self, cls: Any, attributes: list[_Attribute], tag: dict[str, Any]) -> _Restorer:
+        """Return the restorer for the Struct that ``_define_untyped_struct`` defines from these arguments."""
+        # A user's default factory may return the same list each time. ``restore`` gives each record a copy.
+        visited_fields = [
+            attribute.name
+            for attribute in attributes
+            if has_models(attribute.kind) or _has_custom_factory(cls, attribute)
+        ]
+        build = _plan_unvalidated_builder(cls)
+        validate = _plan_validation(cls, build) if self._validate and is_model(cls) else None
+        # msgspec consumes the discriminator as a tag. This puts it back, at its position among the fields.
+        template = dict.fromkeys(cls.__pydantic_fields__) | tag if tag else None
+
+        if not visited_fields and template is None and validate is None:
+            return lambda struct, _: build(asdict(struct))
+
+        def restore_record(struct: Any, exempt_models: Container[Any] | None) -> Any:
+            values = asdict(struct)
+            for name in visited_fields:
+                values[name] = self.restore(values[name], exempt_models)
+            if template is not None:
+                values = template | values
+            return build(values) if validate is None else validate(values, exempt_models)
+
+        return restore_record
+
     def restore(self, value: Any, exempt_models: Container[Any] | None) -> Any:
         """Replace the generated Structs in a decoded value by instances of the declared classes.
 
@@ -430,25 +484,24 @@ class _WireTypes:
             exempt_models: The models that are not validated, or None to exempt none.
         """
         value_class = type(value)
+        restorer_of = self.restorers.get
+        restore_record = restorer_of(value_class)
+        if restore_record is not None:
+            return restore_record(value, exempt_models)
         if value_class in (list, tuple, set, frozenset):
-            return value_class([self.restore(item, exempt_models) for item in value])
+            restore = self.restore
+            return value_class([restorer_of(type(item), restore)(item, exempt_models) for item in value])
         if value_class is dict:
             return {
                 self.restore(key, exempt_models): self.restore(item, exempt_models)
                 for key, item in value.items()
             }
-        if value_class not in self.originals:  # it is not a generated Struct
-            return value
+        return value
 
-        cls, tag = self.originals[value_class]
-        # In a union, one field tells the models apart. msgspec has consumed it as a tag, so put it back.
-        values = dict(tag)
-        for name, field_value in msgspec.structs.asdict(value).items():
-            if field_value is not msgspec.UNSET:  # a field that was not given is left to the model's default
-                values[name] = self.restore(field_value, exempt_models)
-        if self._validate and is_model(cls):
-            return _build_validated_unless_exempt(cls, values, exempt_models)
-        return _build_unvalidated(cls, values)
+
+def _has_custom_factory(cls: Any, attribute: _Attribute) -> bool:
+    factory = cls.__pydantic_fields__[attribute.name].default_factory if is_model(cls) else attribute.factory
+    return factory not in (None, msgspec.NODEFAULT, list, dict, set)
 
 
 def _wire_class_in_model(kind: type, model: Any) -> Any:
@@ -558,36 +611,37 @@ def _find_discriminator(models: list[Any]) -> str | None:
     )
 
 
-def _build_validated_unless_exempt(
-    cls: Any, values: dict[str, Any], exempt_models: Container[Any] | None
-) -> Any:
-    """Return a model with these field values. Its validators run unless an equal model is exempt.
+def _plan_validation(
+    model: Any, build_unvalidated: _Builder
+) -> Callable[[dict[str, Any], Container[Any] | None], Any]:
+    """Return a function that builds a model from its field values, and validates it unless it is exempt.
 
-    Args:
-        exempt_models: The models that the call has read from the state. They stay acceptable even if their
-            validators have become stricter since they were stored.
+    The function raises ``msgspec.ValidationError`` with Pydantic's reasons.
     """
-    # A stored model has a value for every field, so incomplete ``values`` cannot come from an exempt one.
-    has_all_fields = len(values) == len(cls.__pydantic_fields__)
-    if exempt_models is not None and has_all_fields:
-        unvalidated = _build_unvalidated(cls, values)
-        if unvalidated in exempt_models:
-            return unvalidated
-    return _build_validated(cls, values)
+    validate_python = model.__pydantic_validator__.validate_python
+    field_count = len(model.__pydantic_fields__)
+    optional_fields = [name for name, field in model.__pydantic_fields__.items() if not field.is_required()]
+    # In strict mode, a Pydantic dataclass would accept only an instance, and not a dict of values.
+    strict = False if is_dataclass(model) else None
 
+    def validate(values: dict[str, Any], exempt_models: Container[Any] | None) -> Any:
+        """Remove the fields that were not given from ``values``, and return the model."""
+        for name in optional_fields:
+            if values[name] is msgspec.UNSET:  # a field that was not given is left to the model's default
+                del values[name]
+        # A stored model has a value for every field, so incomplete ``values`` cannot come from an exempt one.
+        if exempt_models is not None and len(values) == field_count:
+            unvalidated = build_unvalidated(values)
+            if unvalidated in exempt_models:
+                return unvalidated
+        try:
+            # The values are keyed by the names of the fields, never by their aliases.
+            return validate_python(values, strict=strict, by_alias=False, by_name=True)
+        except sys.modules["pydantic_core"].ValidationError as problem:
+            # This module never imports Pydantic, but a program that has a model has done so.
+            raise msgspec.ValidationError(_describe_validation_errors(model, problem.errors())) from None
 
-def _build_validated(cls: Any, values: dict[str, Any]) -> Any:
-    """Return a validated instance of a model. Raises ``msgspec.ValidationError`` with Pydantic's reasons."""
-    validate = cls.__pydantic_validator__.validate_python
-    # The values are keyed by the names of the fields, never by their aliases.
-    try:
-        if is_dataclass(cls):
-            # In strict mode, a Pydantic dataclass would accept only an instance, and not a dict of values.
-            return validate(values, strict=False, by_alias=False, by_name=True)
-        return validate(values, by_alias=False, by_name=True)
-    except sys.modules["pydantic_core"].ValidationError as problem:
-        # This module never imports Pydantic, but a program that has a model has done so.
-        raise msgspec.ValidationError(_describe_validation_errors(cls, problem.errors())) from None
+    return validate
 
 
 def _describe_validation_errors(model: Any, errors: list[dict[str, Any]]) -> str:
@@ -599,24 +653,36 @@ def _describe_validation_errors(model: Any, errors: list[dict[str, Any]]) -> str
     return "; ".join(reasons)
 
 
-def _build_unvalidated(cls: Any, values: dict[str, Any]) -> Any:
-    """Return a Struct, a dataclass or a model with these field values. Only ``__post_init__`` runs."""
+def _plan_unvalidated_builder(cls: Any) -> _Builder:
+    """Return the builder of a Struct, a dataclass or a model. It runs no user code but ``__post_init__``."""
     if issubclass(cls, msgspec.Struct):
-        return cls(**values)
-    instance = object.__new__(cls)
+        return lambda values: cls(**values)
     if is_dataclass(cls):
-        for name, value in values.items():
-            object.__setattr__(instance, name, value)  # also works on a frozen class
-        if hasattr(instance, "__post_init__"):
-            instance.__post_init__()
-        return instance
-    # A Pydantic model is filled in as if it were unpickled, which runs none of its code.
-    field_values = {name: values[name] for name in cls.__pydantic_fields__}
-    pickled_state = {
-        "__dict__": field_values,
-        "__pydantic_fields_set__": set(field_values),
-        "__pydantic_extra__": None,
-        "__pydantic_private__": None,
-    }
-    instance.__setstate__(pickled_state)
+        return partial(_build_dataclass, cls)
+    # A model gets the four attributes that unpickling sets. Their descriptors bypass ``__setattr__``.
+    slots = vars(sys.modules["pydantic"].BaseModel)
+    set_values = slots["__dict__"].__set__
+    set_given_fields = slots["__pydantic_fields_set__"].__set__
+    set_extra = slots["__pydantic_extra__"].__set__
+    set_private = slots["__pydantic_private__"].__set__
+    all_fields = set(cls.__pydantic_fields__)
+    allocate = object.__new__
+
+    def build_model(values: dict[str, Any]) -> Any:
+        model = allocate(cls)
+        set_values(model, values)
+        set_given_fields(model, all_fields.copy())
+        set_extra(model, None)
+        set_private(model, None)
+        return model
+
+    return build_model
+
+
+def _build_dataclass(cls: Any, values: dict[str, Any]) -> Any:
+    instance = object.__new__(cls)
+    for name, value in values.items():
+        object.__setattr__(instance, name, value)  # also works on a frozen class
+    if hasattr(instance, "__post_init__"):
+        instance.__post_init__()
     return instance

@@ -31,6 +31,7 @@ _AREAS: Final[Mapping[str, str]] = {
     "net/statemachine/standalone.py net/statemachine/export_file.py": "",
     "net/statemachine/class_checks.py net/statemachine/declare.py net/statemachine/definition.py "
     "net/statemachine/models.py": "class definitions",
+    "net/statemachine/constraints.py": "class definitions",
     "core/raft/snapshot.py net/peers/snapshot*": "snapshots",
     "core/raft/initial_state.py core/wal/reader.py net/startup/recovery.py */startup_gate.py": "recovery",
     "core/raft/* net/replica/*": "Raft",
