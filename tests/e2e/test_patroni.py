@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.e2e.non_root import AS_NON_ROOT
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 from tests.support.plugins.software import missing_program
 from tests.support.plugins.tiers import nightly
@@ -27,7 +28,6 @@ pytestmark = pytest.mark.needs("etcdctl", "psql")
 
 PATRONI = Path(__file__).parent.parent.parent / ".tools" / "patroni" / "bin"
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-AS_NON_ROOT = ("unshare", "--user", "--map-user=1000", "--map-group=1000") if os.geteuid() == 0 else ()
 
 
 class PatroniNode:

@@ -19,6 +19,7 @@ from tests.support.paths import TOOLS
 #: The click command of each tool, relative to this package, and its summary.
 _SEARCHES: Final = {
     "bench": ("bench.commands:bench", "Benchmark Tercet and etcd side by side."),
+    "service": ("bench.service.command:main", "Compare reads, commands and jobs with PostgreSQL."),
     "loads": ("bench.loads:main", "Compare ordinary loads with earlier commits, in virtual time."),
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
     "spread": ("bench.spread:main", "Measure the CPU time in which a spread block settles."),

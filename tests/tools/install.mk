@@ -92,7 +92,7 @@ endef
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
 	$(TOOLS)/node-etcd/.installed $(TOOLS)/etcd3gw/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
-	$(VENV)/applications/.installed etcd-tools
+	$(VENV)/applications/.installed $(VENV)/pgqueuer/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 
@@ -197,6 +197,13 @@ $(VENV)/mutmut/.installed: tests/tools/install.mk | $(VENV)/.dev-installed
 	rm -rf $(@D)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --target $(@D)/site-packages \
 		mutmut==3.10.0 libcst==1.10.0
+	@touch $@
+
+# The libraries with which `service` uses PostgreSQL.
+$(VENV)/pgqueuer/.installed: tests/tools/install.mk constraints.txt | $(VENV)/.dev-installed
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts $(PINS) \
+		--target $(@D)/site-packages asyncpg==0.32.0 pgqueuer==1.6.0
 	@touch $@
 
 # The compiler has its own environment, so that an update of constraints.txt does not change its output.

@@ -1,32 +1,24 @@
-"""Measure ``Client.spread`` over a large table, on three processes that embed members.
-
-Each node runs this module. It reads the name and the arguments of a method of ``_Node`` from each line of its
-input, and prints the result, all as JSON. The nodes share the host's monotonic clock.
-"""
+"""Measure ``Client.spread`` over a large table, on three processes that embed members."""
 
 from __future__ import annotations
 
-import json
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from typing import Any, Final
 
 import click
 import trio
 
 import tercet
-from tercet.jepsen_like.real.port_reservation import held_ports
 
-_NODES: Final = 3
+from .nodes import MEMBERS, TIMEOUT_SECONDS, Node, embed_member, open_cluster, serve_calls
+
 _FEW_ROWS: Final = 10
 _BATCH_ROWS: Final = 500
 _LATENCY_SAMPLES: Final = 100
-_TIMEOUT_SECONDS: Final = 600.0
 _SETTLE_SECONDS: Final = 8.0  # a node gets its full share after one TTL
 
 
@@ -92,36 +84,22 @@ class _Node:
 
 
 async def _serve() -> None:
-    number, directory, *ports = sys.argv[1:]
-    cluster = [f"m{member}=http://127.0.0.1:{port}" for member, port in enumerate(ports)]
-    async with tercet.member(
-        f"m{number}", data_dir=f"{directory}/m{number}", machines=[Work], initial_cluster=cluster,
-        listen_client_urls=f"unix://{directory}/m{number}.sock", timeout=30, log_level="error",
-    ) as db, AsyncExitStack() as block:  # fmt: skip
-        node = _Node(db, block)
-        while line := await trio.to_thread.run_sync(sys.stdin.readline):
-            method, *arguments = json.loads(line)
-            print(json.dumps(await getattr(node, method)(*arguments)), flush=True)
+    async with embed_member(Work, sys.argv[1:]) as db, AsyncExitStack() as block:
+        await serve_calls(_Node(db, block))
 
 
 class _Cluster:
-    def __init__(self) -> None:
-        self.processes: list[subprocess.Popen[str]] = []
+    def __init__(self, nodes: list[Node]) -> None:
+        self._nodes = nodes
 
-    def call(self, number: int, *request: object) -> Any:
-        process = self.processes[number]
-        assert process.stdout is not None
-        print(json.dumps(request), file=process.stdin, flush=True)
-        line = process.stdout.readline()
-        if not line:
-            raise click.ClickException(f"node {number} has exited; see its output above")
-        return json.loads(line)
+    def call(self, number: int, method: str, *arguments: object) -> Any:
+        return self._nodes[number].call(method, *arguments)
 
-    def total(self, *request: object) -> Any:
-        return sum(self.call(number, *request) for number in range(_NODES))
+    def total(self, method: str, *arguments: object) -> Any:
+        return sum(node.call(method, *arguments) for node in self._nodes)
 
     def wait_for_tasks(self, count: int) -> None:
-        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while (running := self.total("running")) != count:
             if time.monotonic() > deadline:
                 raise click.ClickException(f"{running} tasks are running instead of {count}")
@@ -140,7 +118,7 @@ class _Cluster:
         commands = []
         starts = []
         for key in range(rows, rows + _LATENCY_SAMPLES):
-            began, seconds = self.call(key % _NODES, "change", "insert", key, key + 1)
+            began, seconds = self.call(key % MEMBERS, "change", "insert", key, key + 1)
             time.sleep(0.03)  # the requests below would compete with the start
             self.wait_for_tasks(key + 1)
             commands.append(seconds * 1000)
@@ -164,15 +142,8 @@ class _Cluster:
 
 @contextmanager
 def _open_cluster() -> Iterator[_Cluster]:
-    with tempfile.TemporaryDirectory(prefix="tercet-bench-") as directory, ExitStack() as stack:
-        ports = list(map(str, held_ports(_NODES, stack)))
-        cluster = _Cluster()
-        for number in range(_NODES):
-            argv = [sys.executable, "-m", __name__, str(number), directory, *ports]
-            process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            cluster.processes.append(stack.enter_context(process))
-            stack.callback(process.kill)
-        yield cluster
+    with open_cluster(__name__) as nodes:
+        yield _Cluster(nodes)
 
 
 @click.command()
@@ -186,7 +157,7 @@ def main(rows: int, churn: int, seconds: float) -> None:
     """Measure the idle cost, the start latency and the storage of one task for each row. Use an idle host."""
     with _open_cluster() as cluster:
         cluster.call(0, "change", "insert", 0, _FEW_ROWS)
-        for number in range(_NODES):
+        for number in range(MEMBERS):
             cluster.call(number, "enter")
         cluster.wait_for_tasks(_FEW_ROWS)
         few = cluster.idle_cpu_ms(seconds)

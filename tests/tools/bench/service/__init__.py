@@ -1,0 +1,1 @@
+"""Compare one small service on three nodes that embed members, and on one PostgreSQL server."""
