@@ -138,7 +138,6 @@ net/statemachine/base.py:
   has_used_time: Only tercet.History creates such an instance.
   _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
-  _own_annotations: The branch depends on the version of Python.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
