@@ -559,6 +559,7 @@ class _Member:
 
         If only one voter remains, this member also waits until that voter has saved the removal. The voter
         could otherwise crash, forget that the removal is committed, and need this member's vote forever.
+        A voter that was recovered confirms nothing, so the wait also ends when this member is superseded.
         """
         if self._lifecycle.is_leaving:  # ``leave`` waits for the confirmation; its caller stops the member
             await trio.sleep_forever()
@@ -568,12 +569,9 @@ class _Member:
         if self.replica.removal.was_leader:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
-        may_be_needed = (
-            len(self.replica.machine.members.voters()) == 1 and not self.replica.guard.is_superseded
-        )
-        if may_be_needed and not self.replica.removal.confirmed.is_set():
+        if len(self.replica.machine.members.voters()) == 1 and not self.replica.removal.released.is_set():
             log("warn", "waiting until the last voter has saved the removal; it may need this member's vote")
-            await self.replica.removal.confirmed.wait()
+            await self.replica.removal.released.wait()
         log("warn", "move this data-dir aside before starting a new member", data_dir=self._config.data_dir)
 
     # Peers.
@@ -601,6 +599,8 @@ class _Member:
 
         Until a voter has saved the removal, a crash could make the cluster need that member's vote again.
         """
+        if member_id == self.replica.member_id:  # a removed member also queries its own address
+            return False
         has_saved = self._committer.meta.index >= self.replica.members_index
         return member_id in self.replica.machine.members.removed and has_saved and not self.replica.is_learner
 

@@ -159,7 +159,7 @@ class IncarnationGuard:
             self.is_superseded = True
             message = "stopping: this member has no leader, and its cluster has continued without it"
             self._world.probe.log("warn", message, url=url, hint=_REMEDY)
-            self._removal.noticed.set()
+            self._removal.release()
 
     def _stays_leaderless(self, since: float) -> bool:
         return self._world.clock.monotonic() - max(since, self._leader_lost_at) >= self._leaderless_seconds

@@ -13,6 +13,8 @@ class Removal:
         self.noticed = trio.Event()
         #: Set when a remaining voter reports that it has saved the removal.
         self.confirmed = trio.Event()
+        #: Set when no voter needs this member any longer: its removal is confirmed, or it is superseded.
+        self.released = trio.Event()
         #: Whether this member was the leader when it applied its own removal.
         self.was_leader = False
 
@@ -24,5 +26,10 @@ class Removal:
 
     def confirm(self) -> None:
         """Record that a remaining voter has saved the removal."""
-        self.noticed.set()
         self.confirmed.set()
+        self.release()
+
+    def release(self) -> None:
+        """Record that the cluster continues without this member's vote."""
+        self.noticed.set()
+        self.released.set()

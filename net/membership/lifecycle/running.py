@@ -108,7 +108,8 @@ class Lifecycle:
         was_leaderless = False  # at the previous poll; a single one could fall into an ordinary election
         while True:
             await self._world.clock.sleep(QUIET_SECONDS)
-            if not replica.leader_id and not replica.is_stopping:
+            # A removed member may wait for a last voter that has moved, so that only ``peers`` leads to it.
+            if not replica.leader_id and not replica.has_stopped and not replica.removal.released.is_set():
                 await self._find_cluster(lacks_quorum=was_leaderless)
             was_leaderless = not replica.leader_id
 

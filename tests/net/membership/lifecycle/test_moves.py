@@ -192,3 +192,46 @@ async def test_recovery_rejects_a_stale_survivor_and_accepts_the_moved_one(site:
     await site.start(c)
     await site.until(lambda: c.is_running)
     assert "loses no write" in await site.recover(a)
+
+
+@pytest.mark.parametrize(("moves", "is_recovered"), [(True, False), (True, True), (False, True)])
+@simulated
+async def test_removed_member_stops_waiting_for_a_last_voter_that_has_moved_or_was_recovered(
+    site: Deployment, moves: bool, is_recovered: bool
+) -> None:
+    a, b = await site.found("ab")
+    a.leaves.set()
+    await site.raft_node(a).removal.noticed.wait()
+    with site.world.inflict("isolate", a.host):  # it misses the confirmation
+        await trio.sleep(1)
+        await site.stop(a, b)
+    if moves:
+        b = await site.move(b)
+    if is_recovered:
+        await site.recover(b)
+    await site.start(a, update=True)
+    await trio.sleep(10)
+    assert not a.has_exited, "the last voter may need its vote"
+    await site.start(b)
+    await site.until(lambda: a.has_exited, 20)
+    assert "removed from the cluster" in str(a.error)
+
+
+@simulated
+async def test_removed_member_that_keeps_running_is_superseded_by_its_last_leader(site: Deployment) -> None:
+    nodes = await site.found("ab")
+    await trio.sleep(6)  # until the cluster counts as healthy
+    leader = site.leader()
+    (removed,) = (node for node in nodes if node is not leader)
+    site.world._cluster.allow_removal(removed.host)
+    async with site.connect(leader) as db, trio.open_nursery() as nursery:
+        nursery.start_soon(db.remove_member, removed.member.member_id)
+        await site.raft_node(removed).removal.noticed.wait()
+        nursery.cancel_scope.cancel()
+    with site.world.inflict("isolate", removed.host):  # it misses the confirmation
+        await trio.sleep(3)
+        await site.recover(leader)
+    assert removed.is_running
+    await site.start(leader)
+    await site.until(lambda: removed.has_exited, 20)
+    assert "recovered or restored without it" in str(removed.error)
