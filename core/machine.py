@@ -190,7 +190,7 @@ class Machine:
         return serve_range_in_slices(self.store, request)
 
     def multi_get(self, gets: Sequence[rpc.RangeRequest]) -> tuple[int, bytes]:
-        """Like ``range``, for a result of ``as_multi_get``. The body is that of a ``TxnResponse``."""
+        """Like ``range``, for a short multi-get. The body is that of a ``TxnResponse``."""
         return self.store.revision, serve_multi_get(self.store, gets, self.counters)
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:

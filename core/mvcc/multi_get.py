@@ -1,13 +1,14 @@
-"""Serve a *multi-get*: a transaction that only reads a few single keys, without comparisons.
+"""Serve a *multi-get*: a transaction that only reads single keys, without comparisons.
 
-etcd's STM sends one for every read. A multi-get visits no more values than a short range, so it needs
-neither steps nor a pin, which cost several times as much as the reads. Its response, errors and counters
-are those of ``mvcc.evaluate`` and ``mvcc.responses``.
+etcd's STM sends one for every read, and Tercet's client for concurrent gets. A short multi-get visits no more
+values than a short range, so it needs neither steps nor a pin, which cost several times as much as the reads.
+Its response, errors and counters are those of ``mvcc.evaluate`` and ``mvcc.responses``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from ..wire.proto import rpc_pb2 as rpc
 from .counters import Counters
@@ -18,6 +19,9 @@ from .responses import SUCCEEDED, range_element
 from .store import Store
 from .validate import check_range
 
+#: The keys of one multi-get. A higher ``--max-txn-ops`` must not make its validation long.
+KEYS_MAX: Final = 128
+
 
 def as_multi_get(request: rpc.TxnRequest, max_operations: int) -> list[rpc.RangeRequest] | None:
     """Return the ranges of a valid multi-get, or None for any other transaction, valid or not.
@@ -26,7 +30,7 @@ def as_multi_get(request: rpc.TxnRequest, max_operations: int) -> list[rpc.Range
         max_operations: As in ``validate.check_txn``.
     """
     operations = request.success
-    has_few_operations = 0 < len(operations) <= min(FIRST_BATCH, max_operations)
+    has_few_operations = 0 < len(operations) <= min(KEYS_MAX, max_operations)
     if not has_few_operations or request.compare or request.failure:
         return None
     gets = []
@@ -38,8 +42,13 @@ def as_multi_get(request: rpc.TxnRequest, max_operations: int) -> list[rpc.Range
     return gets
 
 
+def is_short(gets: Sequence[rpc.RangeRequest]) -> bool:
+    """Return whether one step can serve a multi-get, however large its values are."""
+    return len(gets) <= FIRST_BATCH
+
+
 def serve_multi_get(store: Store, gets: Sequence[rpc.RangeRequest], counters: Counters) -> bytes:
-    """Return the body of the ``TxnResponse`` for a result of ``as_multi_get``.
+    """Return the body of the ``TxnResponse`` for a short result of ``as_multi_get``.
 
     Raises:
         RpcError: FUTURE_REVISION or COMPACTED. Nothing is counted then.

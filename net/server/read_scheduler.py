@@ -166,14 +166,16 @@ class ReadScheduler:
         if self._budget.used > 1 / 4 or self._response_bytes > ITERATION_BYTES / 4:
             self._waker.wake()  # ``run`` renews the budget, before inline reads have spent all of it
 
-    def start(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> None:
+    def start(
+        self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None], is_cheap: bool = False
+    ) -> None:
         """Like ``enqueue``, but run the first step now unless ``is_full``. Most jobs have only one step."""
         if self.is_full(call):
-            self.enqueue(call, steps, done)
+            self.enqueue(call, steps, done, is_cheap)
             return
         has_more_steps = self._run_step(call, steps, done)
         if has_more_steps:
-            self.enqueue(call, steps, done)
+            self.enqueue(call, steps, done, is_cheap)
 
     def start_read(
         self,
@@ -191,13 +193,10 @@ class ReadScheduler:
             begin: Returns the steps that compute the revision and the parts of the response.
             reply: Sends the response, given the call, the revision and the parts.
             bytes_max: The call fails with RESOURCE_EXHAUSTED once its response grows beyond this.
-            is_cheap: The read would have run inline, but ``is_full`` is true.
+            is_cheap: The read is no scan, so it waits for at most one expensive job of its client.
         """
         steps = self._read(call, current, begin, reply, bytes_max)
-        if is_cheap:
-            self.enqueue(call, steps, _ignore, is_cheap=True)
-        else:
-            self.start(call, steps, _ignore)
+        self.start(call, steps, _ignore, is_cheap)
 
     def _read(
         self,

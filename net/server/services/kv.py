@@ -18,7 +18,7 @@ from tercet.core.auth.authorize import check_keys, check_user, end_to_check, nar
 from tercet.core.auth.values import READ
 from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import Pace, Steps, run_first_step
-from tercet.core.mvcc.multi_get import as_multi_get
+from tercet.core.mvcc.multi_get import as_multi_get, is_short
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, NO_SPACE, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -157,8 +157,10 @@ class KvService:
             self._start_txn(call, request)
         elif all(get.serializable for get in gets):
             self._read_multi_get(call, gets)
-        else:
+        elif is_short(gets):
             self._after_read_index(call, self._parse_and_read_multi_get)
+        else:
+            self._after_read_index(call, partial(self._start_read_txn, is_cheap=True))
 
     @unary("/etcdserverpb.KV/Compact", access=Access.ADMIN)
     async def compact(self, request: rpc.CompactionRequest, caller: Caller) -> Reply:
@@ -285,8 +287,8 @@ class KvService:
         self._read_multi_get(call, gets)
 
     def _read_multi_get(self, call: UnaryCall, gets: list[rpc.RangeRequest]) -> None:
-        """Respond from the current state: inline, unless reads have to wait for the scheduler."""
-        if self._read_scheduler.is_full(call):
+        """Respond from the current state: inline if the multi-get is short and reads need not wait."""
+        if not is_short(gets) or self._read_scheduler.is_full(call):
             self._start_read_txn(call, is_cheap=True)
             return
         machine = self._replica.machine

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tercet.core.machine import Command, Machine
 from tercet.core.mvcc.incremental import FIRST_BATCH, finish
-from tercet.core.mvcc.multi_get import as_multi_get
+from tercet.core.mvcc.multi_get import KEYS_MAX, as_multi_get, is_short
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -67,7 +67,7 @@ OTHER_OPERATIONS = {
 OTHER_TRANSACTIONS = {
     **{name: rpc.TxnRequest(success=[GET, operation]) for name, operation in OTHER_OPERATIONS.items()},
     "no operations": rpc.TxnRequest(),
-    "too many values for one step": rpc.TxnRequest(success=[GET] * (FIRST_BATCH + 1)),
+    "too many keys": rpc.TxnRequest(success=[GET] * (KEYS_MAX + 1)),
     "a comparison": rpc.TxnRequest(compare=[rpc.Compare(key=b"a")], success=[GET]),
     "a failure branch": rpc.TxnRequest(success=[GET], failure=[GET]),
 }
@@ -75,7 +75,12 @@ OTHER_TRANSACTIONS = {
 
 @pytest.mark.parametrize("name", OTHER_TRANSACTIONS)
 def test_other_transactions_are_not_multi_gets(name: str) -> None:
-    assert as_multi_get(OTHER_TRANSACTIONS[name], 128) is None
+    assert as_multi_get(OTHER_TRANSACTIONS[name], 1000) is None
+
+
+def test_short_multi_get_has_the_values_of_one_step() -> None:
+    assert is_short([GET.request_range] * FIRST_BATCH)
+    assert not is_short([GET.request_range] * (FIRST_BATCH + 1))
 
 
 def test_multi_get_obeys_the_limit_on_operations() -> None:

@@ -15,6 +15,7 @@ from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.reads import BATCH_READS_MAX
 from tercet.net.common.call import Methods, StreamCall, UnaryCall
 from tercet.net.server import read_scheduler
 from tercet.net.server.gateway.gateway import PARSE_INLINE_BYTES, Gateway
@@ -261,11 +262,14 @@ def test_only_a_large_json_body_is_parsed_outside_the_event_loop() -> None:
     with_services(test)
 
 
-@pytest.mark.parametrize("method", ["KV/Range", "KV/Txn"])
-def test_queued_gets_and_the_scans_of_their_client_take_turns(method: str) -> None:
+@pytest.mark.parametrize(
+    ("method", "keys"), [("KV/Range", 1), ("KV/Txn", 1), ("KV/Txn", 5), ("KV/Txn", BATCH_READS_MAX)]
+)
+def test_queued_gets_and_the_scans_of_their_client_take_turns(method: str, keys: int) -> None:
     scan = rpc.RangeRequest(key=b"0", range_end=b"\0")
     get = rpc.RangeRequest(key=b"0")
-    request = get if method == "KV/Range" else rpc.TxnRequest(success=[rpc.RequestOp(request_range=get)])
+    txn = rpc.TxnRequest(success=[rpc.RequestOp(request_range=get)] * keys)
+    request = get if method == "KV/Range" else txn
 
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for number in range(10):
@@ -274,7 +278,7 @@ def test_queued_gets_and_the_scans_of_their_client_take_turns(method: str) -> No
         client = scans[0].client
         scans += [harness.call("KV/Range", scan, client) for _ in range(4)]
         for turns in range(1, len(scans) + 1):
-            gets = [harness.call(method, request, client) for _ in range(20)]
+            gets = [harness.call(method, request, client) for _ in range(max(1, 20 // keys))]
             assert not gets[-1].responded  # the work budget is spent
             await gets[-1].finished.wait()
             assert sum(call.responded for call in scans) == turns
