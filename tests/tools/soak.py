@@ -12,6 +12,9 @@ A resource levels off if its median in the last third of the run exceeds that in
 than its tolerance. The first third is the warm-up, so a run of less than 30 minutes does not check for leaks.
 The exit status is 1 if a resource keeps growing, a member exits, a kind of request stops succeeding, or
 goodput does not return.
+
+The report has each member's share of a core. If a member waits for a core during more than 25% of any minute,
+the host has starved it. The results then describe the host, so they are not checked, and the status is 2.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -37,6 +40,7 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 import tercet
+from tercet.jepsen_like.checkers.verdict import EXIT_CODES, Status
 
 from .fixed_rate import GOOD_SHARE
 from .soak_service import RATES
@@ -54,6 +58,8 @@ DOWN_SECONDS = 8
 COMPACT_SECONDS = 20
 #: The seconds after each kill in which goodput must have returned. Their calls end before the next kill.
 RECOVERED_SECONDS = range(30, 50)
+#: The share of a minute in which a member may be runnable without running.
+WAITING_SHARE_MAX = 0.25
 MODES = ("standalone", "embedded")
 #: An embedded member's resources vary more: it has calls in flight, and 5 to 10 minutes of history.
 TOLERANCE_FACTORS = {"standalone": 1, "embedded": 3}
@@ -86,6 +92,15 @@ class Sample(NamedTuple):
     minute: float
     member: str
     values: tuple[float, ...]  # in the order of RESOURCES
+
+
+class CpuSample(NamedTuple):
+    """The total seconds for which a member's main thread, with its event loop, has run and awaited a core."""
+
+    at: float  # seconds since the start of the soak
+    pid: int
+    running: float
+    waiting: float
 
 
 class Load:
@@ -210,6 +225,45 @@ def measure(member: Member) -> tuple[float, ...] | None:
     return tuple(round(found[one.metric] / one.unit, 3) for one in RESOURCES)
 
 
+def measure_cpu(pid: int, at: float) -> CpuSample | None:
+    """Return Linux's scheduler statistics of a process, or None if there are none."""
+    try:
+        running_ns, waiting_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text().split())
+    except OSError:
+        return None
+    return CpuSample(at, pid, running_ns / 1e9, waiting_ns / 1e9)
+
+
+async def sample_cpu(member: Member, samples: list[CpuSample]) -> None:
+    """Append a sample every second. Unlike ``measure``, this needs no response from the member."""
+    started = trio.current_time()
+    while True:
+        process = member.process
+        if process and (sample := measure_cpu(process.pid, trio.current_time() - started)):
+            samples.append(sample)
+        await trio.sleep(1)
+
+
+def cpu_verdict(member: str, samples: Sequence[CpuSample]) -> tuple[bool, str]:
+    """Return whether the host has starved a member, and a line for the report."""
+    alive_seconds = 0.0
+    running_seconds = 0.0
+    waiting_by_minute: defaultdict[int, float] = defaultdict(float)
+    for before, after in itertools.pairwise(samples):
+        if before.pid == after.pid:
+            alive_seconds += after.at - before.at
+            running_seconds += after.running - before.running
+            waiting_by_minute[int(before.at // 60)] += after.waiting - before.waiting
+    if not running_seconds:
+        return False, f"{member} CPU not measured: this needs Linux's /proc/PID/schedstat"
+    waiting_share = max(waiting_by_minute.values()) / 60
+    is_starved = waiting_share > WAITING_SHARE_MAX
+    return is_starved, (
+        f"{member} CPU {running_seconds / alive_seconds:.0%} of a core; waited for one during "
+        f"{waiting_share:.0%} of its worst minute{'  STARVED' if is_starved else ''}"
+    )
+
+
 def plot(samples: Sequence[Sample], minutes: float) -> str:
     """Return an SVG with one panel for each resource and one curve for each member."""
     left = 70
@@ -316,8 +370,9 @@ async def sample_until_end(load: Load, minutes: float, output: Path) -> list[Sam
     return samples
 
 
-async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> bool:
-    """Run the soak, print the report, and return whether it passed."""
+async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> Status:
+    """Run the soak, print the report, and return the verdict."""
+    cpu_samples: dict[str, list[CpuSample]] = defaultdict(list)
     async with tercet.connect(cluster.endpoints) as db, trio.open_nursery() as nursery:
         load = Load(db, cluster)
         if mode == "embedded":
@@ -327,6 +382,8 @@ async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> bool:
             nursery.start_soon(load.repeat, request)
         nursery.start_soon(load.follow)
         nursery.start_soon(kill_periodically, cluster)
+        for member in cluster.members:
+            nursery.start_soon(sample_cpu, member, cpu_samples[member.name])
         samples = await sample_until_end(load, minutes, output)
         nursery.cancel_scope.cancel()
     results = list(verdicts(samples, minutes, TOLERANCE_FACTORS[mode]))
@@ -338,12 +395,19 @@ async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> bool:
         with (output / "goodput.csv").open(newline="") as file:
             results += goodput_verdicts(csv.reader(file), started, minutes)
     print(f"\n{'median by third':16} {'first':>10} {'middle':>10} {'last':>10} {'growth':>9} {'allowed':>8}")
-    print(*(line for _, line in results), sep="\n")
-    return all(passed for passed, _ in results)
+    cpu_results = [cpu_verdict(member, cpu_samples[member]) for member in COLORS]
+    print(*(line for _, line in (*results, *cpu_results)), sep="\n")
+    survivor = cluster.members[0].process
+    if survivor is None or survivor.poll() is not None:  # starvation does not excuse that
+        print("n1 has EXITED")
+        return "invalid"
+    if any(is_starved for is_starved, _ in cpu_results):
+        return "unknown"
+    return "valid" if all(passed for passed, _ in results) else "invalid"
 
 
-def run_soak(mode: str, minutes: int, output: Path) -> bool:
-    """Start the members, run the soak on them, and return whether it passed."""
+def run_soak(mode: str, minutes: int, output: Path) -> Status:
+    """Start the members, run the soak on them, and return the verdict."""
     output.mkdir(parents=True, exist_ok=True)
     (output / "goodput.csv").unlink(missing_ok=True)
     print(f"{mode} soak of {minutes} minutes; the samples and the logs are in {output}", flush=True)
@@ -368,11 +432,16 @@ def main(minutes: int, modes: tuple[str, ...], output: Path) -> None:
     """Run the soak in each mode, and exit with the verdict."""
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # stops the members too
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it in a background job
-    failed_modes = [mode for mode in modes if not run_soak(mode, minutes, output.resolve() / mode)]
+    statuses = {mode: run_soak(mode, minutes, output.resolve() / mode) for mode in modes}
+    failed_modes = [mode for mode in modes if statuses[mode] == "invalid"]
+    starved_modes = [mode for mode in modes if statuses[mode] == "unknown"]
     if failed_modes:
         print(f"FAILED with {' and '.join(failed_modes)} members: see the tables above")
-    elif minutes < LEAK_CHECK_MINUTES:
+        sys.exit(EXIT_CODES["invalid"])
+    if starved_modes:
+        print(f"NOT CHECKED: the host starved the {' and '.join(starved_modes)} members; use more idle cores")
+        sys.exit(EXIT_CODES["unknown"])
+    if minutes < LEAK_CHECK_MINUTES:
         print(f"NOT CHECKED for leaks, which needs --minutes {LEAK_CHECK_MINUTES} or more; requests succeed")
     else:
         print("PASSED: every resource levels off")
-    sys.exit(1 if failed_modes else 0)

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from tests.tools.soak import COLORS, RESOURCES, Sample, goodput_verdicts, verdicts
+from tests.tools.soak import COLORS, RESOURCES, CpuSample, Sample, cpu_verdict, goodput_verdicts, verdicts
 from tests.tools.soak_service import RATES
 
 
@@ -46,3 +46,14 @@ def test_goodput_of_every_member_and_kind_must_return(outage: range, passes: boo
             rows.append((str(1000.5 + second), member, kind, str(0 if is_failing else RATES[kind])))
     failures = [line.split()[:2] for passed, line in goodput_verdicts(rows, 1000, 3) if not passed]
     assert failures == ([] if passes else [["n2", "query"]])
+
+
+@pytest.mark.parametrize(("running", "waiting", "is_starved"), [(0.95, 0.02, False), (0.3, 0.6, True)])
+def test_member_is_starved_if_it_waits_for_a_core_in_one_minute(
+    running: float, waiting: float, is_starved: bool
+) -> None:
+    samples = [CpuSample(second, 1, running * second, waiting * second) for second in range(61)]
+    samples += [CpuSample(70 + second, 2, running * second, 0) for second in range(600)]  # after a restart
+    verdict, line = cpu_verdict("n2", samples)
+    assert verdict == is_starved
+    assert f"{running:.0%} of a core; waited for one during {waiting:.0%}" in line
