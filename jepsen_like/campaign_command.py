@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shlex
+import shutil
+import signal
 import sys
+import threading
 from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
@@ -13,6 +18,7 @@ from typing import Any
 import click
 import msgspec
 
+from tercet import core
 from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_options, read_credentials
 from tercet.net.common.command_hints import command
 from tercet.net.real.cgroup import available_workers
@@ -24,6 +30,18 @@ from tercet.sim.faults.options import list_faults_callback, parse_seeds
 from .campaign.choices import block_start
 from .campaign.constraints import parse_constraints
 from .campaign.dedupe import group_by_cause
+from .campaign.journal import (
+    Journal,
+    Settings,
+    StoredCampaign,
+    can_resume,
+    format_ranges,
+    latest_seeds,
+    load_campaign,
+    merged_ranges,
+    missing_seeds,
+    open_journal,
+)
 from .campaign.plan import (
     NODES_MAX,
     Plan,
@@ -46,10 +64,12 @@ from .campaign.progress import (
     valid_line,
 )
 from .campaign.runner import Summary, can_shrink, run_campaign, shrink_run
-from .campaign.store import counted, describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
+from .campaign.store import counted, describe_run, load_plan, load_run, save_run, unused_path
 from .campaign.trust import require_trusted, trust_options
+from .campaign.worker import sources_digest
 from .checkers.verdict import EXIT_CODES, Status
 from .mutations.listing import list_mutations_callback
+from .real.effects import NoEffect
 from .real.external_cluster import observing_plans, parse_endpoints, require_observable, run_observing
 from .real.processes import NeverStarted
 from .real.runner import power_cut_warning, process_plans, require_supported, run_against
@@ -80,6 +100,27 @@ def campaign() -> None:
     To start: tercet campaign run --seeds 1..20 --seconds 8. To plant a bug and see it detected: tercet
     campaign run --mutation ack-before-fsync --fail-fast.
     """
+    if threading.current_thread() is threading.main_thread():
+        click.get_current_context().with_resource(_interrupting_on_sigterm())
+
+
+@contextmanager
+def _interrupting_on_sigterm() -> Iterator[None]:
+    """Turn the first SIGTERM into SIGINT, which Trio delivers at a safe point."""
+
+    def interrupt(*_: object) -> None:
+        # ``timeout`` sends SIGTERM twice, and the second one must not interrupt the cleanup.
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.raise_signal(signal.SIGINT)
+
+    # A shell starts a background job with SIGINT ignored.
+    previous_sigint = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_sigterm = signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous_sigterm)
+        signal.signal(signal.SIGINT, previous_sigint)
 
 
 class _RunOptions(msgspec.Struct, frozen=True):
@@ -111,7 +152,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
             click.UsageError: The seeds or another option are invalid.
         """
         try:
-            seeds = parse_seeds(self.seeds) if self.seeds else _random_seeds()
+            seeds = parse_seeds(self.seeds) if self.seeds else self._default_seeds()
             mutation_named(self.mutation)  # raises if the name is unknown
             _require_loadable(parse_workloads(self.workload))
             if self.dask_scheduler and (self.against or self.endpoints):
@@ -126,6 +167,31 @@ class _RunOptions(msgspec.Struct, frozen=True):
         except ValueError as error:
             raise click.UsageError(str(error)) from error
         return seeds
+
+    def _default_seeds(self) -> range:
+        recorded = latest_seeds(self.folder) if self.folder else None
+        return recorded or _random_seeds()
+
+    def settings(self) -> Settings:
+        """Return what all parts of a campaign must have in common. The options must be valid."""
+        settings: Settings = {
+            "version of Tercet": f"{core.__version__} with sources {sources_digest()}",
+            "--nodes": self.nodes,
+            "--seconds": self.seconds,
+            "--faults": self.faults,
+            "--workload": self.workload,
+            "--mutation": self.mutation,
+            "--against": self.against,
+            "--endpoints": ",".join(self.endpoints),
+            "--check-determinism": self.check_determinism,
+            "--ignore-progress": self.ignore_progress,
+        }
+        if self.workload.endswith(".py"):
+            settings["digest of the workload file"] = _file_digest(self.workload)
+        if self.against:
+            program = shlex.split(self.against)[0]
+            settings["digest of the program"] = _file_digest(shutil.which(program) or program)
+        return settings
 
     def plans(self, seeds: Iterable[int]) -> Iterator[Plan]:
         """Yield the plan of each seed. Raise ``click.UsageError`` if the options allow none."""
@@ -150,16 +216,22 @@ class _RunOptions(msgspec.Struct, frozen=True):
             return process_plans(seeds, constraints, self.against)
         return campaign_plans(seeds, constraints)
 
-    def default_directory(self, seeds: range) -> Path:
-        """Return an unused default directory for failing runs."""
+    def default_directory(self, seeds: range, settings: Settings) -> Path:
+        """Return the default directory: that of the same campaign if it is unfinished, or else a new one."""
         program = Path(shlex.split(self.against)[0]).name if self.against else ""
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
-        return unused_path(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
+        directory = Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}")
+        return unused_path(directory, lambda path: can_resume(path, settings))
 
     def should_stop(self, outcome: RunResult, elapsed_seconds: float) -> bool:
         """Return whether the campaign should stop after this result."""
         is_out_of_time = self.minutes is not None and elapsed_seconds > self.minutes * 60
         return is_out_of_time or (self.fail_fast and outcome.verdict == "invalid")
+
+
+def _file_digest(path: str) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()[:16]
 
 
 def _require_loadable(workloads: tuple[str, ...]) -> None:
@@ -214,7 +286,7 @@ def _parse_cluster_sizes(text: str) -> list[int]:
               help="Do not check watch progress notifications (buggy in old etcd versions).")  # fmt: skip
 @click.option("--shrink", "shrink_first", type=click.IntRange(min=0), default=1, show_default=True,
               help="Number of failures to shrink, each with a different cause.")  # fmt: skip
-@click.option("--folder", type=_DIRECTORY, help="Directory for failing runs. [default: runs/NAME]")
+@click.option("--folder", type=_DIRECTORY, help="Directory to record in or resume. [default: runs/NAME]")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, the summary last.")
 def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     """Run seeds. Exit code 0: all valid; 1: at least one failed; 2: unknown or not run.
@@ -222,28 +294,46 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     A failing seed is run again to confirm its digest before it is reported. Its directory contains the
     history, the fault schedule, a trace and the replay command. The summary groups failures by cause. The
     simplest failure is shrunk for at most a minute, and the result is saved next to it.
+
+    Repeat the command to resume a campaign that was interrupted or killed.
     """
     credentials = _credentials_for(credential_flags, has_endpoints=bool(endpoints))
     urls = parse_endpoints(endpoints, has_tls=credentials.tls is not None)
     run_options = _RunOptions(endpoints=urls, credentials=credentials, **options)
     seeds = run_options.validated_seeds()
-    plans = run_options.plans(seeds)
-    folder = run_options.folder or run_options.default_directory(seeds)
+    try:
+        settings = run_options.settings()
+        folder = run_options.folder or run_options.default_directory(seeds, settings)
+        journal = click.get_current_context().with_resource(open_journal(folder, settings, seeds))
+    except (ValueError, OSError) as error:
+        raise click.UsageError(str(error)) from error
     click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
+    if journal.resumed:
+        click.echo(f"resuming after {counted(len(journal.resumed), 'recorded run')}", err=True)
     summary = Summary()
     failures: list[RunResult] = []
     interrupted = False
-    bar = CampaignProgress(len(seeds), summary)
+    fatal_error: Exception | None = None
+    bar = CampaignProgress(len(seeds), summary, journal)
     try:
         with bar:
-            _run_seeds(run_options, plans, folder, summary, bar, failures)
+            _run_seeds(run_options, seeds, journal, summary, bar, failures)
     except* KeyboardInterrupt:
         interrupted = True
+    except* (NoWorkers, NeverStarted, NoEffect) as errors:
+        fatal_error = errors.exceptions[0]
     elapsed_seconds = bar.elapsed
+    if interrupted or fatal_error:  # --minutes and --fail-fast end a campaign as requested
+        summary.missing = missing_seeds([(seeds[0], seeds[-1])], [*journal.finished, *journal.provisional])
+    if fatal_error:
+        # The campaign cannot continue, but the user still gets the results of the runs so far.
+        if summary.runs and not run_options.as_json:
+            _print_summary(journal, summary, failures, elapsed_seconds)
+        raise click.UsageError(str(fatal_error)) from fatal_error
     if interrupted:
         click.echo(f"interrupted after {summary.runs} of {len(seeds)} runs; see {folder}", err=True)
     if not run_options.as_json:
-        _print_summary(folder, summary, failures, elapsed_seconds)
+        _print_summary(journal, summary, failures, elapsed_seconds)
     try:
         if not interrupted:
             _shrink_causes(run_options, folder, failures)
@@ -265,11 +355,16 @@ def _credentials_for(flags: GivenFlags, *, has_endpoints: bool) -> Credentials:
     return Credentials(tls=None, login=None, token="")
 
 
-def _print_summary(folder: Path, summary: Summary, failures: list[RunResult], elapsed_seconds: float) -> None:
+def _print_summary(
+    journal: Journal, summary: Summary, failures: list[RunResult], elapsed_seconds: float
+) -> None:
     """Print the summary. Called before shrinking, which may take minutes."""
-    for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
+    folder = journal.directory
+    causes = cause_lines(failures, lambda seed: folder)
+    for line in (*summary_lines(summary), *causes, *coverage_lines(summary, folder)):
         click.echo(line)
-    click.echo(f"{elapsed_seconds:.1f} s, {summary.runs / max(elapsed_seconds, 1e-9):.2f} runs/s")
+    new_runs = summary.runs - len(journal.resumed)
+    click.echo(f"{elapsed_seconds:.1f} s, {new_runs / max(elapsed_seconds, 1e-9):.2f} runs/s")
 
 
 def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunResult]) -> None:
@@ -278,6 +373,14 @@ def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunRes
     for cause in causes[: run_options.shrink_first]:
         outcome = cause.example
         target = folder / f"seed-{outcome.seed}" / "shrunk"
+        if (target / "outcome.json").exists():
+            continue  # an earlier start has shrunk it
+        try:
+            # A resumed plan comes from a file, so it may run only the code that the command line names.
+            require_trusted(outcome.plan, (run_options.against, run_options.workload))
+        except ValueError:
+            click.echo(f"seed {outcome.seed} is not shrunk: its plan does not match the options", err=True)
+            continue
         if outcome.plan.against:
             _shrink_real(target, outcome, _SHRINK_RUNS, _SHRINK_REAL_SECONDS, run_options.as_json)
         else:
@@ -288,41 +391,41 @@ def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunRes
 
 def _run_seeds(
     run_options: _RunOptions,
-    plans: Iterable[Plan],
-    folder: Path,
+    seeds: range,
+    journal: Journal,
     summary: Summary,
     bar: CampaignProgress,
     failures: list[RunResult],
 ) -> None:
-    """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
-    outcomes = _start_runs(run_options, plans, folder, bar)
+    """Run and record the unfinished seeds. Count all results, and add those not valid to ``failures``."""
+    folder = journal.directory
 
     def count(outcome: RunResult) -> None:
-        bar.uncounted_failure = None
         summary.add(outcome)
-        bar.show()
         if outcome.verdict != "valid":
             failures.append(outcome)
-        _print_outcome(outcome, folder, bar, as_json=run_options.as_json)
 
+    for outcome in journal.resumed:
+        count(outcome)
+    for outcome in failures:
+        _print_outcome(outcome, folder, bar, as_json=run_options.as_json)
+    plans = run_options.plans(seed for seed in seeds if seed not in journal.finished)
     try:
-        for outcome in outcomes:
-            count(outcome)
-            # The searches for concrete failures do not count toward --minutes.
-            if run_options.should_stop(outcome, bar.elapsed - bar.search_seconds):
-                break
-    except (KeyboardInterrupt, NoWorkers, NeverStarted) as error:
-        if bar.uncounted_failure is not None:
-            count(bar.uncounted_failure)
-        if isinstance(error, KeyboardInterrupt):
-            raise
-        # The campaign cannot continue, but the user still gets the results of the runs so far.
-        if summary.runs and not run_options.as_json:
-            with bar.hidden():
-                _print_summary(folder, summary, failures, bar.elapsed)
-        raise click.UsageError(str(error)) from error
+        if run_options.fail_fast and summary.invalid:
+            return
+        with closing(_start_runs(run_options, plans, folder, bar)) as outcomes:
+            for outcome in outcomes:
+                final = journal.add(outcome)
+                count(final)
+                bar.show()
+                _print_outcome(final, folder, bar, as_json=run_options.as_json)
+                # The searches for concrete failures do not count toward --minutes.
+                if run_options.should_stop(final, bar.elapsed - bar.search_seconds):
+                    break
     finally:
-        outcomes.close()
+        for outcome in journal.provisional.values():
+            count(outcome)
+            _print_outcome(outcome, folder, bar, as_json=run_options.as_json)
 
 
 def _start_runs(
@@ -414,7 +517,7 @@ def replay(
             raise click.UsageError("--trace is supported only for simulated runs")
         try:
             sys.exit(EXIT_CODES[_replay_real(plan, run_folder, credentials, as_json)])
-        except (NeverStarted, ValueError) as error:
+        except (NeverStarted, NoEffect, ValueError) as error:
             raise click.UsageError(str(error)) from error
     trace_parts: list[bytes] = []
     outcome, record = run_plan(plan, trace_parts.append if trace is not None else None, explains=not as_json)
@@ -620,36 +723,48 @@ def _print_attempt(message: str) -> None:
 
 
 @campaign.command("report", short_help="Write a run's HTML report, or summarize a campaign.")
-@click.argument("folder", type=_DIRECTORY, metavar="RUN|CAMPAIGN")
+@click.argument("folders", type=_DIRECTORY, nargs=-1, required=True, metavar="RUN|CAMPAIGN...")
+@click.option("--seeds", metavar="N..M", help="Also require these seeds, in case a whole directory is lost.")
 @click.option("--json", "as_json", is_flag=True)
-def report(folder: Path, as_json: bool) -> None:
-    """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule."""
+def report(folders: tuple[Path, ...], seeds: str | None, as_json: bool) -> None:
+    """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule.
+
+    Several directories of one campaign are merged. Exit code 0: all seeds are valid; 1: at least one failed;
+    2: a seed is unknown or missing, or the directories have different options or versions.
+    """
     try:
-        is_single_run = _write_report(folder, as_json=as_json)
+        is_single_run = len(folders) == 1 and _write_report(folders[0], as_json=as_json)
         if is_single_run:
             return
-        outcomes = load_outcomes(folder)
+        stored = load_campaign(*folders)
+        if seeds:
+            required = parse_seeds(seeds)
+            stored.requested.append((required[0], required[-1]))
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    summary = _summary_of(outcomes)
+    summary = _summary_of(stored)
+    requested = merged_ranges(stored.requested)
     if as_json:
-        echo_json({"summary": summary, "verdict": summary.verdict})
+        echo_json(
+            {"summary": summary, "verdict": summary.verdict, "seeds": requested, "settings": stored.settings}
+        )
         sys.exit(EXIT_CODES[summary.verdict])
     for line in (*summary_lines(summary), *coverage_lines(summary)):
         click.echo(line)
-    for outcome in outcomes:
+    for outcome in stored.outcomes:
         if outcome.verdict != "valid":
-            show_failure(outcome, folder)
+            show_failure(outcome, stored.directories[outcome.seed])
             for line in describe_schedule(outcome.plan.faults):
                 click.echo(f"    {line}")
-    for line in cause_lines(outcomes, folder):
+    for line in cause_lines(stored.outcomes, lambda seed: stored.directories[seed]):
         click.echo(line)
+    click.echo(f"verdict for seeds {format_ranges(requested)}: {summary.verdict}")
     sys.exit(EXIT_CODES[summary.verdict])
 
 
-def _summary_of(outcomes: Iterable[RunResult]) -> Summary:
-    summary = Summary()
-    for outcome in outcomes:
+def _summary_of(stored: StoredCampaign) -> Summary:
+    summary = Summary(missing=stored.missing())
+    for outcome in stored.outcomes:
         summary.add(outcome)
     return summary
 
@@ -661,10 +776,22 @@ def list_(folder: Path, as_json: bool) -> None:
     """List the campaigns stored in a directory."""
     campaigns = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
     for path in campaigns:
-        summary = _summary_of(load_outcomes(path))
+        try:
+            summary = _summary_of(load_campaign(path))
+        except ValueError as error:
+            click.echo(f"warning: {error}", err=True)
+            continue
         if as_json:
-            echo_json({"campaign": str(path), "runs": summary.runs, "failing": summary.failing})
+            echo_json(
+                {
+                    "campaign": str(path),
+                    "runs": summary.runs,
+                    "failing": summary.failing,
+                    "missing": summary.missing,
+                }
+            )
         else:
-            click.echo(f"{path}  {counted(summary.runs, 'run')}, {len(summary.failing)} failed")
+            missing = f"; missing seeds: {format_ranges(summary.missing)}" if summary.missing else ""
+            click.echo(f"{path}  {counted(summary.runs, 'run')}, {len(summary.failing)} failed{missing}")
     if not campaigns and not as_json:
         click.echo(f"no campaigns in {folder}")

@@ -195,6 +195,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     plan: Plan
     version: str = ""  # the version that real members report
     write_gap_ms: float = 0.0  # with ``against``: the longest time between two acknowledged writes
+    is_provisional: bool = False  # a failure that the campaign has recorded, but not yet run again
 
     @property
     def is_hypothetical(self) -> bool:

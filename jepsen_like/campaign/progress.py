@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from textwrap import wrap
 
@@ -19,6 +19,7 @@ from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 from .concrete import RUNS_MAX
 from .dedupe import group_by_cause
 from .explanations import explain_verdict
+from .journal import Journal, format_ranges
 from .known_issues import known_issue
 from .plan import RunResult
 from .runner import CampaignListener, Summary, can_shrink
@@ -39,15 +40,15 @@ def echo_json(value: object) -> None:
 class CampaignProgress(ProgressBar, CampaignListener):
     """The progress bar of a campaign of ``total`` runs, whose results the caller adds to ``summary``."""
 
-    def __init__(self, total: int, summary: Summary) -> None:
+    def __init__(self, total: int, summary: Summary, journal: Journal) -> None:
         super().__init__(f"0/{total}", total)
         self._total = total
         self._summary = summary
+        self._journal = journal
         self._started = time.monotonic()
         self._running_text = ""
         self._search_began = 0.0  # ``elapsed`` at the start of the latest search for a concrete failure
         self.search_seconds = 0.0  # the time that all those searches took
-        self.uncounted_failure: RunResult | None = None  # the caller resets it when it gets the final result
 
     @property
     def elapsed(self) -> float:
@@ -57,7 +58,7 @@ class CampaignProgress(ProgressBar, CampaignListener):
     def show(self, phase: str = "") -> None:
         """Show the totals, the running seeds and, if only one seed runs, its ``phase``."""
         runs = self._summary.runs
-        rate = runs / max(self.elapsed, 1e-9)
+        rate = (runs - len(self._journal.resumed)) / max(self.elapsed, 1e-9)
         text = f"{runs}/{self._total}  {self._summary.invalid} failed  {rate:.1f}/s  {self._running_text}"
         if phase:
             text += f", {phase}"
@@ -75,8 +76,8 @@ class CampaignProgress(ProgressBar, CampaignListener):
             click.echo(message, err=True)
 
     def on_failure(self, outcome: RunResult) -> None:
-        """Keep a failure for the summary of an interrupted campaign."""
-        self.uncounted_failure = outcome
+        """Record a failure now, because the campaign may be killed while it confirms it."""
+        self._journal.add_provisional(outcome)
 
     def on_search(self, hypothetical: RunResult, run_folder: Path | None) -> None:
         """Print why the campaign pauses, and the command that replays the failure."""
@@ -170,7 +171,7 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
 
 
 def summary_lines(summary: Summary) -> list[str]:
-    """Return the summary of a campaign in 4 or 5 lines."""
+    """Return the summary of a campaign in 4 to 6 lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
     features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
     verdicts = f"{summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
@@ -184,10 +185,12 @@ def summary_lines(summary: Summary) -> list[str]:
     lines = [runs, operations, f"faults fired: {fired or 'none'}", f"runs per feature: {features or 'none'}"]
     if summary.failing:
         lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
+    if summary.missing:
+        lines.append(f"missing seeds: {format_ranges(summary.missing)}")
     return lines
 
 
-def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
+def cause_lines(outcomes: Iterable[RunResult], folder_of_seed: Callable[[int], Path]) -> list[str]:
     """Return, for each cause of failure, an explanation and the simplest run that shows it."""
     lines = []
     for cause in group_by_cause(outcomes):
@@ -198,7 +201,7 @@ def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
         explanation = ". ".join(explain_verdict(example.verdict, example.violations))
         for text in (explanation, known_issue(example)):
             lines += wrap(text, _WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
-        lines.append(f"  simplest run: {folder / f'seed-{example.seed}'}")
+        lines.append(f"  simplest run: {folder_of_seed(example.seed) / f'seed-{example.seed}'}")
     return lines
 
 

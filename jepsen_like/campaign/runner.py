@@ -15,7 +15,7 @@ from functools import partial
 from itertools import chain, islice
 from math import inf
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -24,6 +24,7 @@ from tercet.sim.shrink import ObservedFaults
 
 from .concrete import find_concrete
 from .dask_pool import DaskPool
+from .journal import SeedRange
 from .plan import Plan, Record, RunResult, run_plan, without_impossible_faults
 from .pool import NoWorkers, Pool
 from .shrink import SLACK_SECONDS, Reproduction, Shrunk, shrink_plan
@@ -75,6 +76,7 @@ class Summary(msgspec.Struct, kw_only=True):
     #: (runs, total hits) for each coverage mark that was hit (``sim.recording.coverage_marks``).
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
+    missing: list[SeedRange] = msgspec.field(default_factory=list)  # requested seeds without a result
 
     def add(self, outcome: RunResult) -> None:
         """Count one seed."""
@@ -101,7 +103,7 @@ class Summary(msgspec.Struct, kw_only=True):
         """The verdict of the whole campaign."""
         if self.invalid:
             return "invalid"
-        return "unknown" if self.unknown or not self.runs else "valid"
+        return "unknown" if self.unknown or self.missing or not self.runs else "valid"
 
 
 def run_campaign(
@@ -120,7 +122,7 @@ def run_campaign(
 
     Args:
         dask_scheduler: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
-        folder: Directory for failing runs and one JSON line per result. None saves nothing.
+        folder: Directory for failing runs. None saves nothing.
         check_determinism: Also run each plan under a second hash seed and compare.
         listener: Receives progress updates.
 
@@ -139,11 +141,6 @@ def run_campaign(
     with stack:
         pool = open_pool(hash_seed=0)
         second_pool = open_pool(_OTHER_HASH_SEED) if check_determinism else None
-        results_file = None
-        if folder is not None:
-            folder.mkdir(parents=True, exist_ok=True)
-            results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
-
         searched_causes: set[tuple[str, str]] = set()
         queue: list[_Queued] = []
         stack.callback(_save_uncounted_failures, queue, folder, listener)
@@ -153,10 +150,7 @@ def run_campaign(
             run_folder = _run_folder(folder, outcome)
             if outcome.verdict != "valid" and run_folder is not None:
                 save_plan(run_folder, outcome.plan)
-            line_start = 0 if results_file is None else results_file.tell()
             if outcome.verdict != "valid" and outcome.checker not in _HARNESS_CHECKERS:
-                # Record it now, because the user may interrupt the following runs.
-                _write_last_line(results_file, line_start, outcome)
                 listener.on_failure(outcome)
                 outcome = confirm(outcome, pool, run_folder)
             # A hypothetical failure needs an event, such as a power cut, that its run did not have. Once per
@@ -166,16 +160,7 @@ def run_campaign(
                 if cause not in searched_causes:
                     searched_causes.add(cause)
                     outcome = _replaced_by_concrete(outcome, pool, folder, listener)
-            _write_last_line(results_file, line_start, outcome)
             yield outcome
-
-
-def _write_last_line(file: BinaryIO | None, offset: int, outcome: RunResult) -> None:
-    if file is not None:
-        file.seek(offset)
-        file.write(msgspec.json.encode(outcome) + b"\n")
-        file.truncate()
-        file.flush()
 
 
 _Pool: TypeAlias = Pool | DaskPool

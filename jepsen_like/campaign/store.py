@@ -1,6 +1,6 @@
 """Store a run as a directory: its inputs, its history, its verdict and the command that replays it.
 
-CAMPAIGN/campaign.jsonl          one result per line, for every seed
+CAMPAIGN/*.jsonl                 the settings, the seeds and their results (``journal``)
 CAMPAIGN/seed-N/plan.json        every input of the run
                 outcome.json     digest, verdict and statistics
                 verdict.json     the checker's verdict with the failing core
@@ -19,7 +19,7 @@ CAMPAIGN/hypothetical/seed-N/    a hypothetical failure, for which the campaign 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from textwrap import wrap
 from types import MappingProxyType
@@ -56,7 +56,7 @@ def save_run(
 
 def save_plan(directory: Path, plan: Plan) -> None:
     """Write only the plan of a run, which is enough to replay and shrink it."""
-    (directory / "outcome.json").unlink(missing_ok=True)  # that of an earlier campaign in this directory
+    (directory / "outcome.json").unlink(missing_ok=True)  # that of an interrupted attempt
     write_files(directory, {"plan.json": _indented_json(plan)})
 
 
@@ -157,11 +157,11 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def unused_path(directory: Path) -> Path:
-    """Return the path, with a numeric suffix if it exists, so that stored runs are never overwritten."""
+def unused_path(directory: Path, can_reuse: Callable[[Path], bool] = lambda path: False) -> Path:
+    """Return the path, with a numeric suffix if it exists and cannot be reused."""
     path = directory
     number = 1
-    while path.exists():
+    while path.exists() and not can_reuse(path):
         number += 1
         path = directory.with_name(f"{directory.name}-{number}")
     return path
@@ -241,13 +241,3 @@ def _reason(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
     return str(error)
-
-
-def load_outcomes(directory: Path) -> list[RunResult]:
-    """Return all results of a campaign in the order of its seeds."""
-    try:
-        data = (directory / "campaign.jsonl").read_bytes()
-    except OSError as error:
-        raise ValueError(f"{directory} is not a campaign: {_reason(error)}{file_hint(directory)}") from error
-    decoder = msgspec.json.Decoder(RunResult)
-    return [decoder.decode(line) for line in data.splitlines() if line.strip()]

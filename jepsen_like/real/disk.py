@@ -46,8 +46,9 @@ class ProcessDisk:
             self.failed = True
             self._on_full()
         if self._name in self._cluster.running():
-            with suppress(ProcessLookupError):
-                portable.limit_file_size(self._cluster.pid(self._name), value)
+            for pid in self._cluster.pids(self._name):
+                with suppress(ProcessLookupError):
+                    portable.limit_file_size(pid, value)
 
     def damage(self, kind: str, rng: random.Random) -> bool:
         """Truncate the last WAL file ("cut-tail") or flip a bit in it ("rot"). The member must be stopped.

@@ -103,15 +103,11 @@ def run_observing(
         NeverStarted: The cluster cannot be reached or denies access, before or after a workload. That run has
             no verdict.
     """
-    directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "campaign.jsonl").open("wb") as results_file:
-        for plan in plans:
-            outcome, record = trio.run(_observe, plan, credentials)
-            if outcome.verdict != "valid":
-                save_run(directory / f"seed-{plan.seed}", outcome, record)
-            results_file.write(msgspec.json.encode(outcome) + b"\n")
-            results_file.flush()
-            yield outcome
+    for plan in plans:
+        outcome, record = trio.run(_observe, plan, credentials)
+        if outcome.verdict != "valid":
+            save_run(directory / f"seed-{plan.seed}", outcome, record)
+        yield outcome
 
 
 def observing_plans(seeds: Iterable[int], constraints: Constraints) -> Iterator[Plan]:

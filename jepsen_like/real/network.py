@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import product
 from typing import Final
@@ -90,6 +91,10 @@ class ProxyNetwork:
         self._links: dict[tuple[str, str], Link] = {}
         self._relays: list[Relay] = []
         self._names_by_peer_port: dict[int, str] = {}  # by the ports that members advertise
+        #: The members whose relays have had a connection from a known peer.
+        self.reached_by_peers: set[str] = set()
+        #: A number for each link that grows while a partition holds back data on it.
+        self.holds: Counter[Link] = Counter()
 
     def host(self, name: str) -> RealHost:
         """Return the host called ``name``, creating it if necessary."""
@@ -107,6 +112,10 @@ class ProxyNetwork:
             link.latency = link.jitter = 0  # loopback already has real latency
             self._links[source, target] = link
         return link
+
+    def cuts(self) -> Counter[Link]:
+        """Return the number of partitions that cut each link."""
+        return Counter({link: link.cut for link in self._links.values()})
 
     # Relays.
 
@@ -205,7 +214,9 @@ class _LinkFilter:
     async def _wait_for_delivery(self, link: Link, size: int) -> None:
         """Wait until the link carries traffic, and then until ``size`` bytes would have arrived."""
         client = self._network.host(self.client_name)
-        while link.cut or link.clogged or client.isolated or self.server.isolated:  # noqa: ASYNC110 - no event
+        while link.cut or link.clogged or client.isolated or self.server.isolated:
+            if link.cut:
+                self._network.holds[link] += 1
             await trio.sleep(_POLL_SECONDS)
         delay_ns = link.arrival(size) - self._network.clock.now
         if delay_ns > 0:
@@ -217,6 +228,8 @@ class _LinkFilter:
         if not sender or sender == self.server.name:
             return
         self.client_name = sender
+        if sender != CLIENTS:
+            self._network.reached_by_peers.add(self.server.name)
         self._links = {
             Direction.TO_CLIENT: self._network.link(self.server.name, sender),
             Direction.TO_SERVER: self._network.link(sender, self.server.name),

@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.common import portable
-from tercet.net.real.launch import TERCET, environment, member_flags, spawn
+from tercet.net.real.launch import TERCET, member_flags
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.faults.operator import LOGIN, with_login
@@ -26,7 +26,8 @@ from ..workloads.registry import WORKLOADS, is_limited
 from .key_diff import differing_keys
 from .panics import Panic, find_panic
 from .port_reservation import HOST, held_ports
-from .volatile_disk import DIE_WITH_PARENT, VolatileDisk
+from .process_group import ProcessGroup
+from .volatile_disk import VolatileDisk
 
 #: The initial cluster token, from which member IDs are derived.
 TOKEN = "real"
@@ -118,6 +119,7 @@ class ProcessCluster:
         self.program = tuple(program) or TERCET
         #: The latest process of each member that has been started.
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._groups: dict[str, ProcessGroup] = {}
         self._initial_clusters: dict[str, _InitialCluster] = {}
         self._latest_output_offsets: dict[str, int] = {}  # where in its log a member's last start begins
 
@@ -126,10 +128,8 @@ class ProcessCluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process in self.processes.values():
-            if process.poll() is None:
-                process.kill()
-                process.wait()
+        for group in self._groups.values():
+            group.close()
         for disk in self._disks.values():
             disk.close()
         self._port_reservations.close()
@@ -181,11 +181,12 @@ class ProcessCluster:
         )
         state = "existing" if existing else "new"
         argv = [*self.program, *identity, "--initial-cluster-state", state, *self._flags, *flags]
-        if self._is_volatile:
-            argv = [*DIE_WITH_PARENT, *argv]
+        if name in self._groups:
+            self._groups[name].close()
         log_path = self.log_path(name)
         self._latest_output_offsets[name] = log_path.stat().st_size if log_path.exists() else 0
-        self.processes[name] = spawn(argv, log_path, environment())
+        self._groups[name] = ProcessGroup(argv, log_path)
+        self.processes[name] = self._groups[name].process
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
         """Restart a stopped member with its previous initial cluster and with ``flags``."""
@@ -196,9 +197,29 @@ class ProcessCluster:
         """Return the process ID of a started member."""
         return self.processes[name].pid
 
+    def pids(self, name: str) -> list[int]:
+        """Return the process IDs of a started member's group; off Linux, only that of its command."""
+        return self._groups[name].pids() or [self.pid(name)]
+
+    def adopt_if_detached(self, name: str) -> bool:
+        """Return whether a process outside a member's group listens on its port. False except on Linux.
+
+        If that process uses the cluster's files, it is killed with the cluster. Otherwise it may serve others
+        too, as a container runtime does.
+        """
+        sockets = portable.sockets_listening(self.client_ports[name])
+        if not sockets or any(sockets.intersection(portable.open_files(pid)) for pid in self.pids(name)):
+            return False
+        holder = portable.process_holding(sockets)
+        if holder is not None:
+            pid, _ = holder
+            if any(Path(file).is_relative_to(self.directory.resolve()) for file in portable.open_files(pid)):
+                self._groups[name].adopt(pid)
+        return True
+
     def kill(self, name: str, signal_number: signal.Signals | None = None) -> None:
-        """Send a signal to a member. None means SIGKILL."""
-        self.processes[name].send_signal(signal_number or signal.SIGKILL)
+        """Send a signal to a member's process group. None means SIGKILL."""
+        self._groups[name].send_signal(signal_number or signal.SIGKILL)
 
     async def sync_disks(self) -> None:
         """Make everything on the volatile disks durable."""

@@ -22,7 +22,6 @@ from tercet.net.common import portable
 from tercet.sim.cluster import member_names
 from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.faults.catalog import KINDS, Fault, Trait, parse_kinds
-from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
 
@@ -40,9 +39,11 @@ from ..campaign.planner import campaign_plans
 from ..campaign.store import save_run
 from ..workloads.fixed_rate.driver import FIXED_RATE
 from ..workloads.registry import WORKLOADS, is_limited
+from .effects import NoEffect, require_relayed_peers
 from .fault_atlas import ProcessFaultAtlas
 from .load import RealClientContext, longest_write_gap_ms
 from .logs import member_events, parse_log
+from .nemesis import ObservingNemesis
 from .processes import ClusterFailed, Diverged, NeverStarted, ProcessCluster, require_whole_api
 from .volatile_disk import why_no_power_cuts
 from .world import Members, Processes
@@ -158,16 +159,13 @@ def run_against(
 
     Raises:
         NeverStarted: The program did not start serving before any fault was injected.
+        NoEffect: A fault did not reach a server. That run has no result.
     """
-    directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "campaign.jsonl").open("wb") as results_file:
-        for plan in plans:
-            outcome, record, logs = run_plan_on_processes(plan, progress)
-            if outcome.verdict != "valid":
-                save_run(directory / f"seed-{plan.seed}", outcome, record, logs=logs)
-            results_file.write(msgspec.json.encode(outcome) + b"\n")
-            results_file.flush()
-            yield outcome
+    for plan in plans:
+        outcome, record, logs = run_plan_on_processes(plan, progress)
+        if outcome.verdict != "valid":
+            save_run(directory / f"seed-{plan.seed}", outcome, record, logs=logs)
+        yield outcome
 
 
 def _supported_features(program: Sequence[str]) -> list[str]:
@@ -194,7 +192,7 @@ def _member_flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
 
 
 def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
-    """Run and check a plan. Raise ``NeverStarted`` if the members do not start."""
+    """Run and check a plan. Raises like ``run_against``."""
     if _may_cut_power(plan) and why_no_power_cuts():
         plan = _with_kills_for_power_cuts(plan)
     workload = workload_for(plan)
@@ -212,8 +210,10 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
         ) as cluster,
     ):
         trio.run(run.main, cluster)
-        if run.never_started is not None:
-            raise run.never_started
+        if run.start_error is not None:
+            raise run.start_error
+        if run.world.no_effect is not None:
+            raise run.world.no_effect
         logs = {name: cluster.log(name) for name in cluster.names}
     log_lines = {name: parse_log(text, run.began_unix_ns) for name, text in logs.items()}
     events = [*run.nemesis.timeline.events, *member_events(log_lines), *run.world.panics]
@@ -225,7 +225,7 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
         cpu_seconds=time.process_time() - began_cpu_seconds,
         operations=workload.operations,
         events=0,
-        faults_fired=dict(sorted(run.nemesis.fired.items())),
+        faults_fired=run.nemesis.observed(),
         points={},
         violations=run.violations,
         schedule=plan.schedule,
@@ -243,7 +243,7 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
 class _Run:
     """One run, with the phases of ``sim.run`` in real time."""
 
-    nemesis: Nemesis
+    nemesis: ObservingNemesis
     operator: Operator[Processes, Members]
     world: Processes
     members: Members
@@ -253,7 +253,7 @@ class _Run:
         self.workload = workload
         self.progress = progress
         self.violations: list[Violation] = []
-        self.never_started: NeverStarted | None = None
+        self.start_error: NeverStarted | NoEffect | None = None
         self.began_unix_ns = 0  # the start of the fault phase
 
     async def main(self, cluster: ProcessCluster) -> None:
@@ -262,18 +262,23 @@ class _Run:
             self.world = world = Processes(cluster, nursery, self.plan.seed)
             self.members = members = Members(world, nursery, entries_retained(self.plan.knobs))
             self.operator = Operator(world, members, ProcessFaultAtlas(world, members))
-            self.nemesis = Nemesis(world, members.names, members.leader, self.operator, members.left_behind)
+            self.nemesis = ObservingNemesis(
+                world, members.names, members.leader, self.operator, members.left_behind
+            )
             try:
                 self.progress(f"starting {self.plan.nodes} members")
                 await members.start()
                 await self._probe_server(cluster)
+                has_partition = any(KINDS[fault.kind].symptom == "partition" for fault in self.plan.schedule)
+                if has_partition and self.plan.nodes > 1:
+                    await require_relayed_peers(world.network, members.names)
                 # Otherwise a server that never syncs would lose its first start, and the run
                 # would report unreadable files instead of the clients' lost writes.
                 await cluster.sync_disks()
                 await self._run_faults()
                 await self._check_final_state(cluster)
-            except NeverStarted as error:
-                self.never_started = error  # raising it here would wrap it in an exception group
+            except (NeverStarted, NoEffect) as error:
+                self.start_error = error  # raising it here would wrap it in an exception group
             except ClusterFailed as error:
                 self._record_failure(error)
             self._record_unexpected_exits()

@@ -15,6 +15,7 @@ from typing import Final
 from ..campaign.plan import Plan, RunResult
 from ..campaign.shrink import run_size, shrink_plan
 from ..campaign.store import save_run
+from .effects import NoEffect
 from .processes import NeverStarted
 from .runner import RealRun, run_plan_on_processes
 
@@ -49,7 +50,7 @@ def shrink_on_processes(
                 return False
             try:
                 run = run_plan(candidate)
-            except NeverStarted as error:
+            except (NeverStarted, NoEffect) as error:
                 first_line = str(error).partition("\n")[0]
                 progress(f"{_describe_size(candidate)}: {first_line}")
                 return False

@@ -14,8 +14,6 @@ from typing import Final
 from tercet.net.common.python_command import python_command
 from tercet.net.real.launch import wait_or_kill
 
-#: A prefix for the command of a disk's user. As an orphan, that process would keep the loop device in use.
-DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL")
 _TIMEOUT_SECONDS: Final = 90.0
 
 
@@ -71,12 +69,11 @@ def why_no_power_cuts() -> str | None:
     if not all(os.access(device, os.W_OK) for device in ("/dev/fuse", "/dev/loop-control")):
         return "no access to /dev/fuse and /dev/loop-control"
     try:
-        subprocess.run([*DIE_WITH_PARENT, "true"], check=True, capture_output=True)
         with (
             tempfile.TemporaryDirectory(prefix="tercet-") as directory,
             closing(VolatileDisk(Path(directory))) as disk,
         ):
             disk.wait_mounted()
-    except (OSError, subprocess.CalledProcessError) as error:
+    except OSError as error:
         return str(error)
     return None

@@ -25,6 +25,7 @@ from tercet.sim.recording.timeline import PanicEvent
 
 from ..campaign.member_flags import flags_of_fields
 from .disk import ProcessDisk
+from .effects import NoEffect, missed_signal, responds, wait_until_closed
 from .network import ProxyNetwork, RealHost, RunClock
 from .port_reservation import HOST
 from .processes import ClusterFailed, NeverStarted, ProcessCluster
@@ -32,6 +33,7 @@ from .processes import ClusterFailed, NeverStarted, ProcessCluster
 _STATUS_SECONDS: Final = 0.3  # between two status requests
 _FRESH_SECONDS: Final = 1.5  # how long a status stays valid
 _JOIN_SECONDS: Final = 0.5  # between two attempts to join
+_STOP_SECONDS: Final = 3.0  # SIGSTOP stops no thread until the one that receives it returns from disk I/O
 
 
 class Scheduler(RunClock):
@@ -60,7 +62,8 @@ class Processes:
 
     Args:
         processes: The members' processes.
-        nursery: Runs the relays and programs. Cancel it at the end of the run.
+        nursery: Runs the relays and programs. Cancel it at the end of the run. A fault that has no
+            effect cancels it too, and sets ``no_effect``.
         seed: The seed for the links.
     """
 
@@ -75,6 +78,9 @@ class Processes:
         self.retired: dict[str, None] = {}  # removed members, which are not restarted
         self.failures: list[Violation] = []  # unexpected exits of members
         self.panics: list[PanicEvent] = []  # of those exits whose output shows a cause
+        self.no_effect: NoEffect | None = None
+        self.detached: set[str] = set()  # members whose servers seem to have left their process groups
+        self._paused_at: dict[str, float] = {}  # the start of each member's latest pause, on Trio's clock
         self.seed = seed
         self._power_cut_rng = stream(seed, "against/power-cuts")
         self._explained_exits: dict[str, None] = {}  # members that were killed, or whose exit is recorded
@@ -135,6 +141,13 @@ class Processes:
         self._explained_exits[name] = None
         self.processes.reap(name)
         self.host(name).paused = False
+        # The child of a wrapper script may exit a little later than the script.
+        if self.no_effect is None and not wait_until_closed(self.processes.client_ports[name]):
+            self._abort(missed_signal("kill", name))
+
+    def _abort(self, error: NoEffect) -> None:
+        self.no_effect = error
+        self._nursery.cancel_scope.cancel()
 
     def restart(self, name: str) -> bool:
         """Restart a member. Return False if it is running, was removed, or is out of service."""
@@ -181,8 +194,17 @@ class Processes:
             self.on_crash_point(name, "disk-full")
 
     def pause(self, name: str) -> None:
+        """Pause a member. If the signal may have missed its server, check that at once."""
         self.host(name).paused = True
         self.processes.kill(name, signal.SIGSTOP)
+        self._paused_at[name] = trio.current_time()
+        if name in self.detached and responds(self.processes.client_ports[name]):
+            self._abort(missed_signal("pause", name))
+
+    def check_response(self, name: str, sent_at: float) -> None:
+        """End the run if a paused member has just answered a request from ``sent_at`` on Trio's clock."""
+        if self.host(name).paused and sent_at > self._paused_at[name] + _STOP_SECONDS:
+            self._abort(missed_signal("pause", name))
 
     def resume(self, name: str) -> None:
         """Resume a paused member. Does nothing if it was killed in the meantime."""
@@ -239,15 +261,21 @@ class Members:
         """Start every member and wait until all serve. Raise ``NeverStarted`` if one does not."""
         for name in self.names:
             self._processes.start(name, self.names)
-        for name in self.names:
-            try:
+        try:
+            for name in self.names:
                 await self._processes.healthy(name)
-            except ClusterFailed as error:
-                program = shlex.join(self._processes.program)
-                raise NeverStarted(
-                    f"{program} failed to serve in a cluster of {len(self.names)} before any fault was "
-                    f"injected. It must accept etcd's flags. {error}"
-                ) from error
+                if name not in self._processes.running():
+                    raise ClusterFailed(f"The command of {name} has exited, but its server still responds.")
+        except ClusterFailed as error:
+            program = shlex.join(self._processes.program)
+            raise NeverStarted(
+                f"{program} failed to serve in a cluster of {len(self.names)} before any fault was "
+                f"injected. It must accept etcd's flags, and stay in the foreground. {error}"
+            ) from error
+        finally:
+            for name in self.names:
+                if self._processes.adopt_if_detached(name):
+                    self._world.detached.add(name)
 
     def _set_up_host(self, name: str) -> None:
         """Put relays in front of a member's ports, give its host a disk, and start polling its status."""
@@ -356,10 +384,12 @@ class Members:
     async def _poll_while_reachable(self, name: str, client: RpcClient) -> None:
         """Record a member's status at intervals, until it exits or a request fails."""
         while name in self._processes.running():
+            sent_at = trio.current_time()
             try:
                 status = await client.status(timeout=1)
             except TercetError:
                 return
+            self._world.check_response(name, sent_at)
             self.version = status.version
             is_leader = status.leader == status.header.member_id
             leader_term = status.raft_term if is_leader else 0

@@ -411,6 +411,17 @@ def signal_group(group: int, number: int) -> bool:
     return True
 
 
+def processes_in_groups(groups: list[int]) -> list[int]:
+    """Return the IDs of all processes in these process groups. Empty except on Linux."""
+    pids = []
+    with suppress(OSError):
+        for pid in map(int, filter(str.isdigit, _os.listdir("/proc"))):
+            with suppress(OSError):  # it has exited
+                if _os.getpgid(pid) in groups:
+                    pids.append(pid)
+    return pids
+
+
 def signals_named(*names: str) -> list[int]:
     """Return the numbers of the signals that exist here, by names like ``HUP``. ``RT``: real-time ones."""
     numbers = [int(getattr(_signal, f"SIG{name}")) for name in names if hasattr(_signal, f"SIG{name}")]

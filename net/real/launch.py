@@ -51,13 +51,27 @@ def environment() -> dict[str, str]:
 
 
 def spawn(
-    argv: Sequence[str], log_path: Path, env: Mapping[str, str], *, new_session: bool = False
+    argv: Sequence[str],
+    log_path: Path,
+    env: Mapping[str, str],
+    *,
+    new_session: bool = False,
+    process_group: int | None = None,
 ) -> subprocess.Popen[bytes]:
-    """Start a process that appends its output to ``log_path``. In a new session it does not get Ctrl-C."""
+    """Start a process that appends its output to ``log_path``.
+
+    It does not get Ctrl-C in a new session, or if it joins the existing group with the ID ``process_group``.
+    """
     portable.require_unix()
     with open(log_path, "ab") as log:
         return subprocess.Popen(
-            argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, start_new_session=new_session
+            argv,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=env,
+            start_new_session=new_session,
+            process_group=process_group,
         )
 
 

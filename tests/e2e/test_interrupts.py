@@ -32,10 +32,12 @@ def busy(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.costly
-def test_sigint_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
-    os.killpg(busy.pid, signal.SIGINT)  # signal the whole process group, as a terminal does
-    _, stderr = busy.communicate(timeout=TIMEOUT)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_exits_with_a_summary(busy: subprocess.Popen[str], number: int) -> None:
+    os.killpg(busy.pid, number)  # signal the whole process group, as a terminal does
+    stdout, stderr = busy.communicate(timeout=TIMEOUT)
     assert busy.returncode == 130
+    assert '"verdict":"unknown"' in stdout.splitlines()[-1]
     assert "interrupted" in stderr
     assert "Traceback" not in stderr
 

@@ -11,10 +11,11 @@ from click.testing import CliRunner
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.constraints import parse_constraints
+from tercet.jepsen_like.campaign.journal import load_campaign
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.campaign.runner import CampaignListener, Summary, run_campaign
-from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
+from tercet.jepsen_like.campaign.store import load_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.checkers.errors import KEY_ERRORS
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
@@ -118,7 +119,7 @@ def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path
          "--folder", str(tmp_path)],
     )  # fmt: skip
     assert invoked.exit_code == 1, invoked.output
-    outcome = load_outcomes(tmp_path)[-1]
+    outcome = load_campaign(tmp_path).outcomes[-1]
     assert outcome.verdict == "invalid"
     kept = tmp_path / f"seed-{outcome.seed}"
     assert f"tercet campaign replay {kept}" in invoked.output

@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.concrete import RUNS_MAX, find_concrete
 from tercet.jepsen_like.campaign.dedupe import group_by_cause
+from tercet.jepsen_like.campaign.journal import load_campaign
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
 from tercet.jepsen_like.campaign.runner import shrink_run
-from tercet.jepsen_like.campaign.store import load_outcomes, load_run
+from tercet.jepsen_like.campaign.store import load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.common.violation import Violation
@@ -50,7 +51,7 @@ def test_campaign_replaces_a_hypothetical_failure_with_one_that_replays(tmp_path
     assert outcome.operations and outcome.faults_fired
     assert not any(violation.is_hypothetical for violation in outcome.violations)
     assert "in a probe" not in done.stdout
-    assert [one.digest for one in load_outcomes(tmp_path)] == [outcome.digest]
+    assert [one.digest for one in load_campaign(tmp_path).outcomes] == [outcome.digest]
     assert load_run(tmp_path / "hypothetical" / "seed-1").outcome.is_hypothetical
     assert "digest matches" in CliRunner().invoke(campaign, ["replay", str(tmp_path / "seed-1")]).output
 
@@ -70,7 +71,7 @@ def test_hypothetical_failure_is_saved_before_the_search_for_a_concrete_one(
     assert f"tercet campaign replay {saved}\n" in done.output
     assert load_run(saved).outcome.is_hypothetical
     assert "1 run: 0 valid, 1 invalid" in done.output
-    (recorded,) = load_outcomes(tmp_path)
+    (recorded,) = load_campaign(tmp_path).outcomes
     assert recorded.violations[0].detail[:50] in done.stderr
 
 

@@ -35,7 +35,7 @@ def test_runs_share_a_cause_only_if_checker_and_property_are_equal() -> None:
     ]
     frequent, rare = group_by_cause(outcomes)
     assert (frequent.seeds, frequent.example.seed, rare.seeds) == ((2, 4), 4, (1,))
-    lines = cause_lines(outcomes, Path("runs"))
+    lines = cause_lines(outcomes, lambda seed: Path("runs"))
     assert lines[0] == "2 runs (watch): bookmarkable on n4: detail 4"
     assert "  simplest run: runs/seed-4" in lines
 
@@ -79,7 +79,7 @@ def test_coverage_summary_quotes_the_report_command() -> None:
     ("lock or election guarantee", "Lock or election guarantee violated"),
 ])  # fmt: skip
 def test_headline_of_a_feature_depends_on_the_property(name: str, headline: str) -> None:
-    assert headline in "\n".join(cause_lines([failed(1, "lock", name)], Path("runs")))
+    assert headline in "\n".join(cause_lines([failed(1, "lock", name)], lambda seed: Path("runs")))
 
 
 @pytest.mark.parametrize(("checker", "name", "headline"), [

@@ -16,8 +16,11 @@ from tercet.jepsen_like.campaign.shrink import shrink_plan
 
 
 @pytest.mark.parametrize(("options", "jobs"), [("", 6), ("--check-determinism", 3), ("--jobs 9", 9)])
-def test_campaign_uses_the_available_cores(options: str, jobs: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_campaign_uses_the_available_cores(
+    options: str, jobs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     chosen = []
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(campaign_command, "available_workers", lambda: 6)
     monkeypatch.setattr(
         campaign_command, "run_campaign", lambda _, jobs, **rest: chosen.append(jobs) or run_campaign([])

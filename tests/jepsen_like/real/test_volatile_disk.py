@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tercet.jepsen_like.campaign.journal import load_campaign
 from tercet.jepsen_like.campaign.plan import Plan
-from tercet.jepsen_like.campaign.store import load_outcomes
 from tercet.jepsen_like.real.runner import run_against
 from tercet.jepsen_like.real.volatile_disk import VolatileDisk
 from tercet.net.real.launch import TERCET
@@ -87,7 +87,7 @@ def test_campaign_warns_that_it_only_kills_without(tmp_path: Path, prefix: tuple
     argv = [*prefix, *CAMPAIGN, "--seconds=1", f"--folder={tmp_path}"]
     shown = subprocess.run(argv, capture_output=True, text=True)
     assert shown.stderr.count("members are only killed") == 1, shown.stderr
-    (outcome,) = load_outcomes(tmp_path)
+    (outcome,) = load_campaign(tmp_path).outcomes
     assert outcome.verdict != "invalid"
     assert {fault.kind for fault in outcome.plan.schedule} == {"kill"}
 

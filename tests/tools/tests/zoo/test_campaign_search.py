@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -15,13 +16,14 @@ from tests.tools.zoo.campaign_search import Search, search_campaign, summarize
 
 
 @pytest.mark.costly
-def test_plans_are_those_of_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plans_are_those_of_the_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     planned: list[Plan] = []
 
     def record(plans: Iterable[Plan], **_: object) -> Iterator[RunResult]:
         planned.extend(plans)
         yield from ()
 
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(campaign_command, "run_campaign", record)
     CliRunner().invoke(campaign_command.run, ["--seeds", "5..44", "--mutation", "ack-before-fsync"])
     assert planned == list(default_plans(range(5, 45), "ack-before-fsync"))
