@@ -10,8 +10,8 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from queue import SimpleQueue
@@ -21,18 +21,22 @@ import outcome
 import trio
 from hypothesis import assume
 from hypothesis import strategies as st
+from hypothesis.errors import HypothesisException, StopTest
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from tercet.core.errors import TercetError
 from tercet.net.client.connect import connect
+from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
 from tercet.sim.cluster import Cluster, member_names
+from tercet.sim.common.violation import NothingToCheck
 from tercet.sim.engine.escape_guard import harness
 from tercet.sim.faults.catalog import KINDS, Environment, Fault, generate_fault, parse_kinds
 from tercet.sim.host_os.isolation.loop_thread import context_for_thread
-from tercet.sim.search.failure_report import format_explanation, with_test_end
+from tercet.sim.search.failure_report import error_headline, format_explanation, with_test_end
 from tercet.sim.search.hypothesis_calls import target_coverage
 from tercet.sim.search.placement import DrawnRandom, weighted_kinds
+from tercet.sim.search.progress_line import STANDARD_ERROR, ProgressLine
 from tercet.sim.story.selection import tell_story
 from tercet.sim.testbed.world import SimulatedWorld
 
@@ -78,6 +82,47 @@ def _require_synchronous_rules(machine_class: type) -> None:
             f"{name} is async, so Hypothesis would never run its body: make it a plain method that calls "
             "self.run(async_function)"
         )
+
+
+class _EarlyFailures:
+    """Prints a failure as soon as it is found. Hypothesis reports it only after minutes of shrinking."""
+
+    def __init__(self, progress: ProgressLine) -> None:
+        self._progress = progress
+        #: The latest report for each machine and type of error.
+        self._reports: dict[tuple[type, type], str] = {}
+
+    def add(self, machine: type, error: BaseException, story: str) -> None:
+        """Remember the error that has ended an example, and print it if it is the first of its type."""
+        error = only_leaf(error)
+        is_skip = type(error).__name__ in ("Skipped", "SkipTest")
+        if is_skip or isinstance(error, KeyboardInterrupt | StopTest | HypothesisException):
+            return
+        headline = error_headline(error)
+        if (machine, type(error)) not in self._reports:
+            self._progress.print(f"{machine.__name__} found a failure: {headline}")
+        self._reports[machine, type(error)] = f"{headline}\n{story}"
+
+    def report_interruption(self) -> None:
+        for (machine, _), report in self._reports.items():
+            self._progress.print(f"{machine.__name__} was interrupted after a failure: {report}")
+
+
+#: The last one receives the failures. The first one serves tests that pytest does not run.
+_early_failures: Final = [_EarlyFailures(ProgressLine(STANDARD_ERROR, ""))]
+
+
+@contextmanager
+def reporting_failures_to(progress: ProgressLine) -> Iterator[None]:
+    """Print the failures of the machines in the body there, and again with their stories after Ctrl-C."""
+    _early_failures.append(_EarlyFailures(progress))
+    try:
+        yield
+    except KeyboardInterrupt:
+        _early_failures[-1].report_interruption()
+        raise
+    finally:
+        _early_failures.pop()
 
 
 class ClusterMachine(RuleBasedStateMachine):
@@ -247,7 +292,9 @@ class ClusterMachine(RuleBasedStateMachine):
             # Whichever error Hypothesis will report, attach the story of the run to it.
             if error_to_report is not None:
                 events = with_test_end(self.world.timeline, self.world.now, error_to_report)
-                error_to_report.add_note("\n".join(format_explanation(events, tell_story(events))))
+                story = "\n".join(format_explanation(events, tell_story(events)))
+                _early_failures[-1].add(type(self), error_to_report, story)
+                error_to_report.add_note(story)
 
     def _stop_and_check(self) -> None:
         """Make the final reads, stop the simulation, and check that the recorded calls are linearizable."""
@@ -255,7 +302,8 @@ class ClusterMachine(RuleBasedStateMachine):
             self.run(self._read_everywhere)
         finally:
             self._stop()  # the simulation's thread must end even if the final reads have failed
-        self._history.check("kv")
+        with suppress(NothingToCheck):  # an example need not use the built-in rule that writes
+            self._history.check("kv")
         # Steer Hypothesis toward sequences of rules that reach more of the members' code.
         target_coverage(self.world.coverage)
 

@@ -34,6 +34,7 @@ __all__ = [
     "pytest_generate_tests",
     "pytest_itemcollected",
     "pytest_runtest_call",
+    "pytest_runtest_protocol",
     "pytest_runtest_setup",
     "pytest_runtest_teardown",
     "pytest_terminal_summary",
@@ -203,6 +204,16 @@ def _create_progress_line(item: pytest.Item) -> ProgressLine:
             is_quiet=item.config.getoption("verbose", 0) <= _SILENT_VERBOSITY,
         )
     return ProgressLine(output, item.nodeid)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let a ``ClusterMachine`` print its failures where pytest does not capture them."""
+    stateful = sys.modules.get("tercet.jepsen_like.testing.stateful")  # other tests do not pay for the import
+    if stateful is None:
+        return (yield)
+    with stateful.reporting_failures_to(_create_progress_line(item)):
+        return (yield)
 
 
 def pytest_enter_pdb(config: pytest.Config) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 import threading
 from importlib.util import module_from_spec, spec_from_file_location
@@ -290,3 +291,28 @@ def test_hypothesis_functions_work_in_the_simulation_of_a_stateful_test() -> Non
     with pytest.raises(ValueError, match="drawn") as caught:
         run_state_machine_as_test(Drawing, settings=quick)  # type: ignore[no-untyped-call, unused-ignore]
     assert "inside" in caught.value.__notes__
+
+
+INTERRUPTED_MACHINE = """
+from hypothesis.stateful import invariant
+from tercet.strategies import ClusterMachine
+
+class Bank(ClusterMachine):
+    members = 1
+    failures = 0
+
+    @invariant()
+    def balance(self):
+        Bank.failures += 1
+        raise KeyboardInterrupt if Bank.failures > 1 else AssertionError("overdrawn")
+
+TestBank = Bank.TestCase
+"""
+
+
+@pytest.mark.costly
+def test_stateful_test_prints_its_failure_at_once_and_after_ctrl_c(tmp_path: Path) -> None:
+    (tmp_path / "test_bank.py").write_text(INTERRUPTED_MACHINE)
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True)
+    assert done.stderr.count("Bank found a failure: AssertionError: overdrawn") == 1
+    assert "Bank was interrupted after a failure: AssertionError: overdrawn" in done.stderr
