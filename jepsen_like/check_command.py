@@ -1,4 +1,4 @@
-"""The ``tercet check`` command. It imports the simulator only to tell the story of a violation."""
+"""The ``tercet check`` command. It imports the simulator only for a story or a user's model."""
 
 from __future__ import annotations
 
@@ -6,27 +6,32 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import click
 import msgspec
 from msgspec.structs import replace
 
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
-from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
+from .checkers.evidence import count_outcomes, format_outcomes, missing_evidence
+from .checkers.verdict import EXIT_CODES, Limits, Outcomes, Status, Verdict, worst
 from .file_hints import file_hint
 from .history.compression import SUFFIXES, decompress
 from .history.edn import parse
 from .history.format import History, NemesisEvent, Operation, Scalar, Term
-from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
+from .history.readers import FORMATS, INCOMPLETE, JEPSEN_FORMATS, detect, read_history, scalar
 from .history.robustness import is_report, read_report
 
 if TYPE_CHECKING:
     from .campaign.recorded_history import ExplainedHistory
+
+#: The name of a built-in model, a user's class, or None for the model of the file.
+_Model: TypeAlias = str | Callable[[], object] | None
 
 #: Documents and plots. Every other file in a directory gets a verdict.
 _NOT_HISTORIES = (".html", ".md", ".png", ".svg")
@@ -45,15 +50,17 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     history: str
     verdict: Verdict
+    outcomes: dict[str, Outcomes] = {}  # by kind of operation
     nemesis: tuple[NemesisEvent, ...] = ()  # if the verdict is invalid, its operations until the core ends
     cpu_seconds: float
 
 
 class _Checked(NamedTuple):
-    """A verdict, and the history that has it. That is None unless the checker has found a contradiction."""
+    """A verdict, and the history that has it. That is None if the input was not understood."""
 
     verdict: Verdict
     history: History | None = None
+    has_contradiction: bool = False
 
 
 class _Input(NamedTuple):
@@ -76,12 +83,29 @@ def _initial_values(
     return tuple(map(scalar, forms))
 
 
+def _parse_model(_context: click.Context, _option: click.Parameter, text: str | None) -> _Model:
+    """Parse ``--model``, and load the class if it names one."""
+    if text is None or text in MODEL_NAMES:
+        return text
+    if ".py:" not in text:
+        raise click.BadParameter(f"need FILE.py:CLASS or one of {', '.join(MODEL_NAMES)}, got {text!r}")
+    from .testing.model_file import load_model  # imported lazily: it takes longer than most checks
+
+    try:
+        with redirect_stdout(sys.stderr):  # what the file prints must not end up in the output of --json
+            return load_model(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @click.command("check")
 @click.argument("histories", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="HISTORY...")
 @click.option(
     "--model",
-    type=click.Choice(MODEL_NAMES),
-    help="Default: the model that the file names or its format implies.",
+    metavar="MODEL",
+    callback=_parse_model,
+    help=f"Your own class as FILE.py:CLASS, or one of {', '.join(MODEL_NAMES)}. "
+    "Default: the model that the file names or its format implies.",
 )
 @click.option("--format", "format_", type=click.Choice(FORMATS), help="Default: detected from the content.")
 @click.option(
@@ -107,7 +131,7 @@ def _initial_values(
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def check(
     histories: tuple[Path, ...],
-    model: str | None,
+    model: _Model,
     format_: str | None,
     initial: tuple[Scalar, ...],
     seconds: float,
@@ -121,24 +145,27 @@ def check(
     A directory is searched recursively. Files may be compressed with gzip, bzip2 or xz.
 
     Exit code 0: all are valid. 1: at least one is invalid. 2: none is invalid, but at least one is unknown
-    because it was not understood, has no completed operation, or exceeded a limit.
+    because it was not understood, has no operation that could have been wrong, or exceeded a limit.
     """
+    if initial and callable(model):
+        raise click.UsageError("--initial does not apply to a class: set the initial state in the class")
     limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
     statuses: list[Status] = []
     try:
         for path, problem in chain.from_iterable(map(_inputs_named_by, histories)):
             started = time.process_time()
             if problem:
-                verdict, history = _Checked(_not_understood(problem))
+                checked = _Checked(_not_understood(problem))
             else:
-                verdict, history = _check_path(path, format_, model, initial, limits, core=core)
+                checked = _check_path(path, format_, model, initial, limits, core=core)
+            verdict, history, has_contradiction = checked
             statuses.append(verdict.verdict)
             cpu_seconds = time.process_time() - started
             if as_json:
                 _print_json(path, verdict, history, cpu_seconds)
             else:
-                _print_verdict(path, verdict, cpu_seconds)
-            if history is None:  # there is no contradiction to explain
+                _print_verdict(path, verdict, history, cpu_seconds)
+            if history is None or not has_contradiction:
                 continue
             if core and not as_json:
                 click.echo("\n".join(_explain(path, history, verdict).lines()))
@@ -161,7 +188,7 @@ def _not_understood(reason: str) -> Verdict:
 def _check_path(
     path: Path,
     format_: str | None,
-    model: str | None,
+    model: _Model,
     initial: tuple[Scalar, ...],
     limits: Limits,
     *,
@@ -169,6 +196,8 @@ def _check_path(
 ) -> _Checked:
     """Return the verdict of one file or report. Every failure to read or check it is the verdict unknown."""
     try:
+        if callable(model):
+            return _check_file_against_class(path, format_, model, limits)
         if path.is_dir():
             return _check_report(path, model, limits)
         return _check_file(path, format_, model, initial, limits, core=core)
@@ -176,10 +205,23 @@ def _check_path(
         return _Checked(_not_understood(error.strerror or str(error)))
     except ValueError as error:
         return _Checked(_not_understood(f"{error}{file_hint(path)}"))
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # a user's model must not choose the exit code
         traceback.print_exc()
         reason = f"the checker crashed: {error!r}"
         return _Checked(Verdict(verdict="unknown", checker="checker", reason=reason))
+
+
+def _check_file_against_class(
+    path: Path, format_: str | None, factory: Callable[[], object], limits: Limits
+) -> _Checked:
+    from .testing.model_file import check_against_class  # imported lazily, as above
+
+    history = read_history(decompress(path.read_bytes()), format_, has_own_model=True)
+    with redirect_stdout(sys.stderr):
+        verdict = check_against_class(history, factory, limits)
+    if verdict.verdict == "valid":
+        verdict = _with_truncation_warning(verdict, history)
+    return _Checked(verdict, history, has_contradiction=verdict.verdict == "invalid")
 
 
 def _check_file(
@@ -198,19 +240,19 @@ def _check_file(
     if history.header.model == "counter" and model is None:
         if reason := _counter_doubt(history, path):
             advice = "pass --model counter to check it as a linearizable counter"
-            return _Checked(_not_understood(f"{reason}; {advice}"))
+            return _Checked(_not_understood(f"{reason}; {advice}"), history)
     verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core=core)
     if verdict.verdict == "valid":
-        return _Checked(_with_truncation_warning(verdict, history))
+        return _Checked(_with_truncation_warning(verdict, history), history)
     if verdict.verdict == "unknown":
-        return _Checked(verdict)
+        return _Checked(verdict, history)
 
-    is_jepsen_register = format_ in ("jepsen", "edn") and history.header.model == "cas-register"
+    is_jepsen_register = format_ in JEPSEN_FORMATS and history.header.model == "cas-register"
     is_initial_value_guessed = is_jepsen_register and not initial and not _is_of_maelstrom(path)
     if is_initial_value_guessed and (reason := _register_doubt(history, model, limits)):
         unknown = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
-        return _Checked(unknown)
-    return _Checked(verdict, history)
+        return _Checked(unknown, history)
+    return _Checked(verdict, history, has_contradiction=True)
 
 
 def _with_truncation_warning(verdict: Verdict, history: History) -> Verdict:
@@ -286,7 +328,10 @@ def _foreign_read(history: History) -> Operation | None:
 def _check(history: History, model: str | None, limits: Limits, *, core: bool) -> Verdict:
     if not any(operation.outcome == "ok" for operation in history.operations):
         return _not_understood(f"nothing to check: none of {len(history)} operations completed successfully")
-    return check_history(history, model, limits, core=core)
+    verdict = check_history(history, model, limits, core=core)
+    if verdict.verdict == "valid" and (reason := missing_evidence(history, model or history.header.model)):
+        return replace(verdict, verdict="unknown", reason=f"nothing to check: {reason}")
+    return verdict
 
 
 def _check_report(directory: Path, model: str | None, limits: Limits) -> _Checked:
@@ -304,8 +349,8 @@ def _check_report(directory: Path, model: str | None, limits: Limits) -> _Checke
             f"no response or watch shows revision {unobserved_revision}, which may explain this: "
             f"{verdict.reason}"
         )
-        return _Checked(replace(verdict, verdict="unknown", reason=reason), history)
-    return _Checked(verdict, history if verdict.verdict == "invalid" else None)
+        return _Checked(replace(verdict, verdict="unknown", reason=reason), history, has_contradiction=True)
+    return _Checked(verdict, history, has_contradiction=verdict.verdict == "invalid")
 
 
 def _starting_at(history: History, initial: Scalar) -> History:
@@ -370,12 +415,27 @@ def _without_compression_suffix(path: Path) -> Path:
 
 def _print_json(path: Path, verdict: Verdict, history: History | None, cpu_seconds: float) -> None:
     nemesis = () if history is None else _nemesis_until_violation(history, verdict)
-    row = Row(history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(cpu_seconds, 6))
+    outcomes = {} if history is None else count_outcomes(history.operations)
+    row = Row(
+        history=str(path),
+        verdict=verdict,
+        outcomes=outcomes,
+        nemesis=nemesis,
+        cpu_seconds=round(cpu_seconds, 6),
+    )
     click.echo(msgspec.json.encode(row).decode())
 
 
-def _print_verdict(path: Path, verdict: Verdict, cpu_seconds: float) -> None:
-    """Print a verdict for people: one line, and the reason if there is one."""
+def _print_verdict(path: Path, verdict: Verdict, history: History | None, cpu_seconds: float) -> None:
+    """Print a verdict for people, and the outcomes of each kind of operation."""
+    _print_headline(path, verdict, cpu_seconds)
+    if history is not None:
+        for line in format_outcomes(count_outcomes(history.operations)):
+            click.echo(f"  {line}")
+
+
+def _print_headline(path: Path, verdict: Verdict, cpu_seconds: float) -> None:
+    """Print one line, and the reason if there is one."""
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
         return

@@ -29,6 +29,7 @@ from tercet.sim.run import Result
 from tercet.sim.story.selection import tell_story
 from tercet.sim.story.text import Labels, format_story
 
+from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation, Txn, Watch, WatchBatch
 from ..history.load import SAMPLE
@@ -177,7 +178,9 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     def client_events(self) -> list[TimelineEvent]:
         """Return the events of the history's calls and notes, and then those of the verdict's watch."""
-        return [*map(self.event_of, self._reportable_operations()), *self._watch_events()]
+        writes = excluded_writes(self.history.operations, self.verdict.core)[:SHOWN_WRITES_MAX]
+        marking = replace(self, verdict=replace(self.verdict, core=(*self.verdict.core, *writes)))
+        return [*map(marking.event_of, self._reportable_operations()), *self._watch_events()]
 
     def events(self, result: Result, recorded: Sequence[TimelineEvent] = ()) -> list[TimelineEvent]:
         """Return the violations, and then all other events of the run in time order.

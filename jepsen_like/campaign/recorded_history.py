@@ -11,6 +11,7 @@ from tercet.sim.recording.timeline import CallEvent, FaultEvent, NoteEvent, Time
 from tercet.sim.story.selection import Story, tell_story
 from tercet.sim.story.text import Clock, Labels, format_story
 
+from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation
 from .failure_timeline import INSTANT_NS, FailureTimeline
@@ -65,7 +66,10 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     violations = timeline.with_history_violation([])
 
     earlier = _operations_until_violation(history, verdict)
-    considered_invokes = {operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core)}
+    writes = excluded_writes(history.operations, verdict.core)
+    considered_invokes = {
+        operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core, *writes)
+    }
     operations = tuple(
         operation for operation in history.operations if operation.invoke in considered_invokes
     )
@@ -78,6 +82,11 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     caveats = []
     if len(earlier) > _OPERATIONS_MAX:
         caveats.append(f"Of the unmarked operations, the story considers only the last {_OPERATIONS_MAX:,}.")
+    if len(writes) > SHOWN_WRITES_MAX:
+        caveats.append(
+            f"{len(writes):,} failed or later writes have the values that were read. "
+            f"The story marks the nearest {SHOWN_WRITES_MAX}."
+        )
     marked_events = sum(event.is_suspect for event in events)
     marked_lines = sum(line.events[0].is_suspect for line in story.lines)
     if marked_lines < marked_events:

@@ -61,6 +61,14 @@ class Budget:
         return "paused" if self.steps > self.pause_at else None
 
 
+class Outcomes(msgspec.Struct, frozen=True):
+    """How many operations of one kind have succeeded, have failed, and have an unknown outcome."""
+
+    ok: int = 0
+    fail: int = 0
+    info: int = 0
+
+
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The result of one checker.
 

@@ -278,6 +278,8 @@ class History(msgspec.Struct, frozen=True):
 #: Raises ``ValueError`` for an operation that cannot be checked in a history with this header.
 Validator: TypeAlias = Callable[[Header, Operation], None]
 
+#: The ``f`` of the note whose ``error`` describes a bug in a workload file.
+MISTAKE = "mistake"
 #: The format name in the first item of a history file.
 FORMAT = "tercet-history"
 _decoder: msgspec.json.Decoder[Header | Operation | Watch] = msgspec.json.Decoder(Header | Operation | Watch)

@@ -1,4 +1,4 @@
-"""Read recorded histories: Tercet's (CBOR, JSON lines), Jepsen logs, and EDN (Jepsen, Knossos, Porcupine).
+"""Read recorded histories: Tercet's (CBOR, JSON lines), Jepsen logs, and events in EDN or JSON.
 
 A reader never guesses: input that it does not understand raises ``ValueError`` with the line. Jepsen's
 formats follow Jepsen's rules. ``:fail`` means that the operation did not take place, so a failed cas says
@@ -31,8 +31,10 @@ from .format import (
     decode,
     decode_lines,
 )
+from .json_events import parse_events
 
-FORMATS: Final = ("cbor", "tercet", "jepsen", "edn")
+JEPSEN_FORMATS: Final = ("jepsen", "edn", "json")
+FORMATS: Final = ("cbor", "tercet", *JEPSEN_FORMATS)
 #: Starts the ``error`` of an operation that the file never completes.
 INCOMPLETE: Final = "no completion for the invocation"
 
@@ -57,6 +59,7 @@ _LOG_REMAINS: Final = re.compile(
 _LOG_TEST_START: Final = re.compile(r"\bjepsen\.core\b.*(?:Running test|Relative time begins now)")
 _LOG_START: Final = re.compile(rb"\bjepsen\.[a-z]|^[ \t]*(?:\d+|:nemesis)\s+:[a-z]+\s+:", re.MULTILINE)
 _EDN_START: Final = re.compile(rb"(?:[\s,]|;[^\n]*\n)*+[\[(]?(?:[\s,]|;[^\n]*\n)*+(?:#[\w.]+\s*)?\{\s*:")
+_JSON_EVENT: Final = re.compile(rb'"type"\s*:\s*":?(?:invoke|ok|fail|info)"')
 #: When a client throws an exception, Jepsen logs this and a stack trace, but no completion.
 _LOG_CRASH: Final = re.compile(r"\bjepsen\.[a-z.]+\W+Process (\d+) crashed")
 _UNDECODABLE: Final = "\N{REPLACEMENT CHARACTER}"
@@ -71,6 +74,7 @@ class _Event(NamedTuple):
     f: str
     value: Form
     key: Form = None
+    has_value: bool = True
 
 
 def detect(data: bytes) -> str:
@@ -82,6 +86,8 @@ def detect(data: bytes) -> str:
         raise ValueError("the file is empty")
     if _EDN_START.match(data):
         return "edn"
+    if data.lstrip().startswith((b"{", b"[")) and _JSON_EVENT.search(data):
+        return "json"
     if data.lstrip().startswith(b"{"):
         return "tercet"
     if _LOG_START.search(data):
@@ -89,12 +95,15 @@ def detect(data: bytes) -> str:
     raise ValueError("line 1: not a history: need a CBOR sequence, JSON lines, a Jepsen log, or EDN maps")
 
 
-def read_history(data: bytes, format: str | None = None, validate: Validator | None = None) -> History:
+def read_history(
+    data: bytes, format: str | None = None, validate: Validator | None = None, *, has_own_model: bool = False
+) -> History:
     """Read a recording.
 
     Args:
         format: one of ``FORMATS``; None detects it.
         validate: called with the header and each operation; its ``ValueError`` gets the operation's line.
+        has_own_model: accept any ``:f``, and keep the values of its invocation and completion as they are.
 
     Raises:
         ValueError: the data is malformed, truncated or ambiguous. The message names the line or CBOR item.
@@ -104,11 +113,12 @@ def read_history(data: bytes, format: str | None = None, validate: Validator | N
         return decode(data, validate)
     if format_name == "tercet":
         return decode_lines(data, validate)
-    if format_name in ("jepsen", "edn"):
+    if format_name in JEPSEN_FORMATS:
         text = _without_bom(data).decode(errors="replace").replace("\r\n", "\n")
         if format_name == "jepsen":
-            return _read_log(text, validate)
-        return _read_edn(text, validate)
+            return _read_log(text, validate, has_own_model=has_own_model)
+        forms = parse(text) if format_name == "edn" else parse_events(text)
+        return _read_maps(forms, text, validate, has_own_model=has_own_model)
     raise ValueError(f"unknown format {format_name!r}: need one of {', '.join(FORMATS)}")
 
 
@@ -133,7 +143,7 @@ def _require_decodable(events: list[_Event], text: str) -> None:
             raise ValueError(f"line {event.line}: invalid UTF-8")
 
 
-def _read_log(text: str, validate: Validator | None) -> History:
+def _read_log(text: str, validate: Validator | None, *, has_own_model: bool) -> History:
     """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
     lines = text.split("\n")
     reader = _LogReader(has_logger=_has_logger(text))
@@ -141,7 +151,7 @@ def _read_log(text: str, validate: Validator | None) -> History:
         reader.read_line(number, line)
     events = reader.events + _crash_completions(reader.events, reader.crash_lines)
     _require_decodable(events, text)
-    history = _history(events, validate)
+    history = _history(events, validate, has_own_model=has_own_model)
     _require_no_lost_completion(events, reader.skipped_lines)
     if reader.events:
         _require_whole_last_read(reader.events[-1], lines, reader.values_by_text)
@@ -267,11 +277,10 @@ def _nemesis_event(time: int, f: str, value: str) -> NemesisEvent:
     return NemesisEvent(time, f.removeprefix(":"), "" if value == "nil" else value)
 
 
-def _read_edn(text: str, validate: Validator | None) -> History:
-    """Read a series of maps, or one vector or list of maps."""
+def _read_maps(forms: list[Form], text: str, validate: Validator | None, *, has_own_model: bool) -> History:
+    """Read a series of maps, or one vector or list of maps. ``text`` is their source."""
     events: list[_Event] = []
     nemesis: list[NemesisEvent] = []
-    forms = parse(text)
     if len(forms) == 1 and isinstance(forms[0], list):
         forms = forms[0]
     line = 1
@@ -292,7 +301,7 @@ def _read_edn(text: str, validate: Validator | None) -> History:
         if fields[":process"] == _NEMESIS:
             nemesis.append(_nemesis_event(len(events), to_text(fields[":f"]), to_text(fields.get(":value"))))
     _require_decodable(events, text)
-    history = _history(events, validate)
+    history = _history(events, validate, has_own_model=has_own_model)
     return replace(history, nemesis=tuple(nemesis))
 
 
@@ -309,12 +318,22 @@ def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[s
         return []
     if not isinstance(process, int):
         raise ValueError(f"line {line}: a client's :process must be an integer, got {to_text(process)}")
-    if name not in _MODELS:
-        raise ValueError(f"line {line}: unknown :f {to_text(f)}; supported: {', '.join(_MODELS)}")
-    needs_value = kind == "ok" or (kind == "invoke" and name not in _READS)
-    if needs_value and ":value" not in fields:
-        raise ValueError(f"line {line}: :{kind} :{name} has no :value")
-    return [_Event(line, process, kind, name, fields.get(":value"), fields.get(":key"))]
+    if not name:
+        raise ValueError(f"line {line}: :f must be a keyword, got {to_text(f)}")
+    return [_Event(line, process, kind, name, fields.get(":value"), fields.get(":key"), ":value" in fields)]
+
+
+def _require_builtin_operations(events: list[_Event]) -> None:
+    """Raise ``ValueError`` for an event that no built-in model has, or that lacks its value."""
+    for event in events:
+        if event.f not in _MODELS:
+            raise ValueError(
+                f"line {event.line}: unknown :f :{event.f}; supported: {', '.join(_MODELS)}; "
+                "for others, pass --model FILE.py:CLASS"
+            )
+        needs_value = event.type == "ok" or (event.type == "invoke" and event.f not in _READS)
+        if needs_value and not event.has_value:
+            raise ValueError(f"line {event.line}: :{event.type} :{event.f} has no :value")
 
 
 def _keyword(form: Form) -> str:
@@ -322,10 +341,14 @@ def _keyword(form: Form) -> str:
     return form.text[1:] if isinstance(form, Term) and form.text.startswith(":") else ""
 
 
-def _history(events: list[_Event], validate: Validator | None) -> History:
+def _history(events: list[_Event], validate: Validator | None, *, has_own_model: bool) -> History:
     """Pair invocations with completions. Operations are in completion order; incomplete ones come last."""
-    header = Header(model=_model_of(events))
-    events = _with_independent_keys(events)
+    if has_own_model:
+        header = Header(model="class")
+    else:
+        _require_builtin_operations(events)
+        header = Header(model=_model_of(events))
+        events = _with_independent_keys(events)
     keys = _key_names(events)
     operations: list[Operation] = []
     pending: dict[int, tuple[_Event, Operation]] = {}
@@ -345,16 +368,18 @@ def _history(events: list[_Event], validate: Validator | None) -> History:
                 earlier, _ = pending[event.process]
                 raise ValueError(f"{where} invokes :{event.f} while line {earlier.line} is pending")
             key = keys[to_text(event.key)]
-            operation = Operation(event.process, event.f, time, key=key, value=_input(event))
+            value = scalar(event.value) if has_own_model else _input(event)
+            operation = Operation(event.process, event.f, time, key=key, value=value)
             pending[event.process] = event, operation
         elif event.process not in pending:
             raise ValueError(f"{where} completes :{event.f} without an invocation")
         else:
             invocation, operation = pending.pop(event.process)
-            if not _completes(event, invocation):
+            has_result = has_own_model or event.f in _READS
+            if not _completes(event, invocation, has_result=has_result):
                 raise ValueError(f"{where} completes a different operation than in line {invocation.line}")
             line = event.line if event.type == "ok" else invocation.line  # only an :ok repeats the value
-            validate_and_add(line, _with_outcome(operation, event, time))
+            validate_and_add(line, _with_outcome(operation, event, time, has_result=has_result))
     for invocation, operation in pending.values():
         validate_and_add(invocation.line, replace(operation, error=f"{INCOMPLETE} in line {invocation.line}"))
     return History(tuple(operations), header=header)
@@ -365,23 +390,23 @@ def _model_of(events: list[_Event]) -> str:
     return next((_MODELS[event.f] for event in events if event.f != "read"), "cas-register")
 
 
-def _with_outcome(operation: Operation, completion: _Event, time: int) -> Operation:
+def _with_outcome(operation: Operation, completion: _Event, time: int, *, has_result: bool) -> Operation:
     """Return an invoked operation with the outcome of its completion. After :info, it stays indeterminate."""
     if completion.type == "ok":
-        result = scalar(completion.value) if completion.f in _READS else None
+        result = scalar(completion.value) if has_result else None
         return replace(operation, returned=time, outcome="ok", result=result)
     if completion.type == "fail":
         return replace(operation, returned=time, outcome="fail")
     return operation
 
 
-def _completes(completion: _Event, invocation: _Event) -> bool:
+def _completes(completion: _Event, invocation: _Event, *, has_result: bool) -> bool:
     """Return whether two events describe one operation. Only an :ok has to repeat the key and the value."""
     if completion.f != invocation.f:
         return False
     if completion.type != "ok":
         return True
-    same_value = completion.f in _READS or to_text(completion.value) == to_text(invocation.value)
+    same_value = has_result or to_text(completion.value) == to_text(invocation.value)
     return same_value and to_text(completion.key) == to_text(invocation.key)
 
 

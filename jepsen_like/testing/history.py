@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import count
+from itertools import count, islice, product
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -38,11 +38,19 @@ from tercet.sim.testbed.client_calls import format_call, format_value, report_ca
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.choices import choose, explore
+from ..checkers.evidence import (
+    SHOWN_WRITES_MAX,
+    count_outcomes,
+    excluded_writes,
+    format_outcomes,
+    missing_evidence,
+)
 from ..checkers.greedy import search_greedily
 from ..checkers.instances import copier, fingerprint
 from ..checkers.linearizable import check_linearizable
 from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, State, register_state
 from ..checkers.verdict import Budget, Limits, Verdict
+from ..history.format import History as RecordedHistory
 from ..history.format import Operation, Outcome, Term
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -62,6 +70,9 @@ _STATES_PER_INSTANCE = 3
 _ITEMS_PER_STATE = 100
 #: The states of a model for which the function that copies them is cached.
 _CACHED_COPIERS = 16
+#: The pairs of a state and a call that ``has_dependent_call`` tries, besides two for each call.
+_DEPENDENCE_ATTEMPTS_MAX = 20_000
+_NO_DEPENDENT_CALL = "no successful call depends on a change of the model's state"
 _WORD = re.compile(r"[\w.:/-]+")
 #: The number of arguments of each operation of a register.
 _REGISTER_ARGUMENT_COUNTS = {"read": 0, "write": 1, "cas": 2}
@@ -86,6 +97,8 @@ class _Call:
     outcome: Outcome = "info"  # as in Jepsen: "ok", "fail" (no effect) or "info" (unknown)
     result: Any = None
     event: CallEvent | None = None  # in the timeline; None outside a simulated test
+    is_from_file: bool = False  # a file cannot tell a tuple from a list
+    repeats_argument: bool = False  # ``result`` may merely confirm the call
 
     def __str__(self) -> str:
         """Return the call's start and end, its host, its arguments and its result."""
@@ -213,8 +226,9 @@ class History:
         Raises:
             PropertyViolation: There is no such order. The message shows the calls that contradict each other,
                 or an excerpt of them if the model is a class and there are more than 15.
-            ValueError: No call has succeeded, the model lacks a recorded operation, or it cannot explain
-                the history and depends on the time or on randomness.
+            ValueError: No result could have been wrong, for example because every read or every write has
+                failed; a simulated test discards such a run. Or the model lacks a recorded operation, or it
+                cannot explain the history and depends on the time or on randomness.
             RuntimeError: The search reached its limits without a verdict. For a class, the message shows the
                 first call that it could not explain.
         """
@@ -223,14 +237,17 @@ class History:
         # A history without a successful call is trivially linearizable, so a pass would mean nothing.
         # ``NothingToCheck`` is a ``ValueError`` that makes a search discard the run instead of reporting it.
         if not any(call.outcome == "ok" for call in self._calls):
-            raise NothingToCheck(
-                f"none of the {len(self)} recorded calls has succeeded, so there is nothing to check: "
-                "record a call after the faults have healed"
-            )
+            raise self._nothing_to_check(f"none of the {len(self)} recorded calls has succeeded")
         if isinstance(model, str):
             self._check_builtin(model)
         else:
             self._check_class(model)
+
+    def _nothing_to_check(self, reason: str) -> NothingToCheck:
+        """Return the error for a history that has tested nothing, with the outcomes of each kind of call."""
+        operations = (Operation(0, call.name, call.invoke, outcome=call.outcome) for call in self._calls)
+        headline = f"{reason}, so there is nothing to check: record calls after the faults have healed"
+        return NothingToCheck("\n".join([headline, *format_outcomes(count_outcomes(operations))]))
 
     def _check_builtin(self, model: str) -> None:
         """Check the history against the built-in model of this name. See ``check``."""
@@ -241,9 +258,12 @@ class History:
         verdict = check_linearizable(operations, MODELS[model])
         if verdict.verdict == "invalid":
             # ``core`` is the part of the history that suffices to show the contradiction.
-            raise _report_violation(model, self._calls_of(verdict.core), notes=[])
+            writes = excluded_writes(operations, verdict.core)[:SHOWN_WRITES_MAX]
+            raise _report_violation(model, self._calls_of([*verdict.core, *writes]), notes=[])
         # Raise an error if the search has reached its limits, so that an unchecked history never passes.
         require_decided(verdict)
+        if reason := missing_evidence(RecordedHistory(tuple(operations)), model):
+            raise self._nothing_to_check(reason)
 
     def _check_class(self, factory: Callable[[], object]) -> None:
         """Check the history against a model that is a Python class. See ``check``."""
@@ -255,6 +275,8 @@ class History:
         # If the search finds no valid order, ``finding.blocked`` is the call at which its best order stopped.
         finding = search_greedily(operations, model, budget, hints)
         if finding.blocked is None:  # some order explains every call
+            if not model.has_dependent_call():
+                raise self._nothing_to_check(_NO_DEPENDENT_CALL)
             return
         (unexplained,) = self._calls_of([finding.blocked])
         if finding.verdict == "unknown":
@@ -304,7 +326,8 @@ class History:
         # An exception in the model rules out an order, so a bug in the model can look like a violation.
         if model.last_error:
             notes.append(f"In some order, the model raised {model.last_error}")
-        return _report_violation(model.name, self._calls_of(conflicting), notes)
+        calls = [*self._calls_of(conflicting), *_rejected_writers(self._calls, unexplained)]
+        return _report_violation(model.name, sorted(calls, key=lambda call: call.invoke), notes)
 
     def _calls_of(self, operations: Iterable[Operation]) -> list[_Call]:
         """Return the recorded calls from which these operations were made, in the order of invocation."""
@@ -333,6 +356,15 @@ def _report_violation(model: str, conflicting: list[_Call], notes: list[str]) ->
         *notes,
     ]
     return PropertyViolation("linearizability", "\n".join(lines))
+
+
+def _rejected_writers(calls: list[_Call], reader: _Call) -> list[_Call]:
+    """Return the last rejected calls before ``reader`` returned whose arguments occur in its result."""
+    assert reader.returned is not None
+    words = set(_WORD.findall(repr(reader.result)))
+    rejected = [call for call in calls if call.outcome == "fail" and call.invoke < reader.returned]
+    writers = [call for call in rejected if words.intersection(_WORD.findall(repr((call.args, call.kwargs))))]
+    return writers[-SHOWN_WRITES_MAX:]
 
 
 def _probable_readers(calls: list[_Call]) -> dict[int, int]:
@@ -532,6 +564,8 @@ class _ClassModel:
         self.name = getattr(factory, "__name__", repr(factory))
         #: The last exception that a method raised, as text, or "".
         self.last_error = ""
+        #: The same for each type of exception.
+        self.errors: dict[type[Exception], str] = {}
         #: Why the model may be unable to explain a correct history, or "".
         self.why_unsuitable = ""
         #: The instance before any call. Calls run only on copies.
@@ -597,6 +631,20 @@ class _ClassModel:
                 "Let a plain class allow several results with tercet.History.choose(options), or "
                 "record calls whose results do not depend on this"
             )
+
+    def has_dependent_call(self) -> bool:
+        """After a search, return whether some successful call is impossible in a state that it has reached.
+
+        Otherwise, the calls fit in any order, as they do if all reads or all writes have failed.
+        """
+        operations = [
+            Operation(0, call.name, call.invoke, call.returned, "ok", value=index)
+            for index, call in enumerate(self._calls)
+            if call.outcome == "ok"
+        ]
+        instances = [_HashableInstance(self._initial), *reversed(self._known_instances)]
+        attempts = islice(product(instances, operations), 2 * len(operations) + _DEPENDENCE_ATTEMPTS_MAX)
+        return any(self.step(frozenset([instance]), call) is IMPOSSIBLE for instance, call in attempts)
 
     def initial(self) -> State:
         return frozenset([_HashableInstance(self._initial)])
@@ -692,6 +740,7 @@ class _ClassModel:
             result = self._make_call(instance, call_index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.last_error = f"{error!r} in {call.name}"
+            self.errors[type(error)] = self.last_error
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return original if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
@@ -754,9 +803,14 @@ def _matches_recorded_result(instance: object, result: object, call: _Call) -> b
     is_different = result != call.result
     if not is_different:
         return True
+    if call.repeats_argument and (result is None or result is True):
+        return True
+    if call.is_from_file and isinstance(result, set | frozenset) and isinstance(call.result, list):
+        return sorted(map(msgspec.json.encode, result)) == sorted(map(msgspec.json.encode, call.result))
     # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the method's
     # return type declares it. The model's result has not been sent, so compare both as JSON.
-    return isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
+    was_encoded = call.is_from_file or isinstance(instance, StateMachine)
+    return was_encoded and _as_json(result) == _as_json(call.result)
 
 
 @contextmanager

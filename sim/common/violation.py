@@ -97,7 +97,7 @@ class Discrepancy(NamedTuple):
 
 
 class NothingToCheck(ValueError):
-    """No call of a history has succeeded. A simulated test discards such a run, as ``assume`` does."""
+    """No result in a history could have been wrong. A simulated test discards such a run, like ``assume``."""
 
 
 class PropertyViolation(AssertionError):

@@ -639,7 +639,7 @@ def _reject_unchecked_test() -> NoReturn:
     """Keep a test from passing if all of its runs were discarded, because it has then checked nothing."""
     if currently_in_test_context():
         reject()  # raises, so that ``@given`` discards the current example and tries another one
-    raise Unsatisfiable("assume() discarded the test's run in every world, or no recorded call succeeded")
+    raise Unsatisfiable("assume() discarded the test's run in every world, or a history had nothing to check")
 
 
 def _batch_settings(user_settings: settings, max_examples: int) -> settings:

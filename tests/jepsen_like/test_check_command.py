@@ -6,6 +6,7 @@ import bz2
 import gzip
 import json
 import lzma
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -20,6 +21,7 @@ from tercet.jepsen_like.history import compression, edn
 from tercet.jepsen_like.history.format import encode
 from tercet.reports.run.report import render_history_report
 
+from tests.support.paths import ROOT
 from tests.support.reports.run.story_lines import page_lines, terminal_lines
 from tests.tools.synthetic_history import etcd_history
 
@@ -49,6 +51,7 @@ def done(f: str, value: object, *, process: int = 0, invoked: object = None, end
     return [f"{process} invoke {f} {invoked}", f"{process} {end} {f} {value}"]
 
 
+FRESH = [*done("write", 1), *done("read", 1)]
 STALE = [*done("write", 1), *done("write", 2), *done("read", 1, process=1)]
 
 
@@ -257,7 +260,7 @@ def test_maelstrom_keys_start_empty_and_an_aborted_run_is_read_from_its_log(tmp_
     result = CliRunner().invoke(check_command.check, ["--no-core", str(tmp_path)])
     assert (
         result.exit_code == 1
-        and "unknown" not in result.output
+        and ": unknown" not in result.output
         and "core" not in result.output.replace(str(tmp_path), "")
     )
 
@@ -326,7 +329,7 @@ def test_directory_is_valid_only_if_every_file_was_checked(tmp_path: Path) -> No
     assert exit_code(tmp_path) == 2
     (tmp_path / "README.md").write_text("notes")
     assert exit_code(tmp_path) == 2
-    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "good.edn").write_text(written(FRESH))
     (tmp_path / "client").mkdir()
     (tmp_path / "loop").symlink_to(tmp_path)
     assert exit_code(tmp_path) == 0
@@ -362,7 +365,7 @@ def test_core_is_shown_with_every_earlier_operation_of_the_nemesis(layout: str, 
 
 
 def test_report_has_the_story_of_the_terminal_and_the_nemesis(tmp_path: Path) -> None:
-    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "good.edn").write_text(written(FRESH))
     (tmp_path / "stale.edn").write_text(written([':nemesis info kill "<n3>"', *STALE]))
     report = tmp_path / "report.html"
     arguments = [str(tmp_path), "--report", str(report)]
@@ -431,7 +434,7 @@ def test_maelstrom_store_is_checked_as_it_is(tmp_path: Path, last_read: int, exp
 
 
 def test_directory_that_cannot_be_listed_is_unknown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "good.edn").write_text(written(FRESH))
     (tmp_path / "private").mkdir()
     iterdir = Path.iterdir  # file modes do not stop root, so list a missing directory instead
     monkeypatch.setattr(Path, "iterdir", lambda path: iterdir(path / "x" if path.name == "private" else path))
@@ -440,7 +443,7 @@ def test_directory_that_cannot_be_listed_is_unknown(tmp_path: Path, monkeypatch:
 
 @pytest.mark.parametrize("part", ["check_history", "_print_verdict"])
 def test_crash_exits_with_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
-    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "good.edn").write_text(written(FRESH))
     monkeypatch.setattr(check_command, part, lambda *_, **__: 1 / 0)
     assert exit_code(tmp_path) == 2
 
@@ -457,7 +460,7 @@ def test_compressed_history_is_checked_unless_truncated_or_too_large(
 
 
 def test_only_the_compressed_history_of_a_jepsen_directory_is_checked(tmp_path: Path) -> None:
-    (tmp_path / "history.edn.gz").write_bytes(gzip.compress(written(done("write", 1)).encode()))
+    (tmp_path / "history.edn.gz").write_bytes(gzip.compress(written(FRESH).encode()))
     (tmp_path / "results.edn.gz").write_bytes(gzip.compress(b"{:valid? true}"))
     assert CliRunner().invoke(check_command.check, [str(tmp_path)]).exit_code == 0
 
@@ -491,3 +494,84 @@ def test_terms_that_clojure_adds_to_edn_are_read_whole(term: str) -> None:
 def test_malformed_edn_token_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="invalid EDN"):
         edn.parse(text)
+
+
+@pytest.mark.parametrize(("events", "reason"), [
+    ([*done("write", 1), *done("read", "nil", end="fail")], "no read has succeeded"),
+    ([*done("write", 1, end="fail"), *done("read", "nil")], "no write is known"),
+    ([*done("write", 1, end="info"), *done("read", "nil")], "no write is known"),
+    ([*done("add", 1, end="fail"), *done("read", 0)], "no write is known"),
+    ([*done("read", "nil"), *done("write", 1)], "after a write of its key"),
+    ([*done("write", "[7 1]"), *done("read", "[8 nil]", invoked="[8 nil]")], "after a write of its key"),
+])  # fmt: skip
+def test_history_that_observes_no_write_is_unknown(check: Check, events: list[str], reason: str) -> None:
+    found = check(written(events))
+    assert found[0] == "unknown" and reason in found[1]
+
+
+@pytest.mark.parametrize("write", [done("write", 77, end="fail"), done("cas", "[1 77]", end="fail")])
+def test_story_shows_the_failed_and_the_later_write_of_a_value(tmp_path: Path, write: list[str]) -> None:
+    events = [*write, *FRESH * 40, *done("read", 77, process=1), *done("write", 77, process=2)]
+    (tmp_path / "history").write_text(written(events))
+    output = CliRunner().invoke(check_command.check, [str(tmp_path)]).stdout
+    assert "77 -> failed" in output and re.search("p2 +write 77", output)
+    row = json.loads(CliRunner().invoke(check_command.check, ["--json", str(tmp_path)]).stdout)
+    assert row["outcomes"]["read"] == {"ok": 41, "fail": 0, "info": 0}
+
+
+@pytest.mark.parametrize(("result", "expected"), [({"a": [1]}, "valid"), ({"a": [True]}, "invalid")])
+def test_events_may_be_json_lines_or_an_array(check: Check, result: object, expected: str) -> None:
+    events = [
+        {"process": "nemesis", "type": "info", "f": "kill"},
+        *({"process": 0, "type": kind, "f": "write", "value": {"a": [1]}} for kind in ("invoke", "ok")),
+        {"process": 0, "type": "invoke", "f": "read"},
+        {"process": 0, "type": "ok", "f": "read", "value": result},
+    ]
+    text = "\n".join(map(json.dumps, events))
+    assert check(text)[0] == check(json.dumps(events, indent=1))[0] == expected
+    assert check(text[:-1])[1].startswith("line 5: ")
+    assert "never closed" in check(json.dumps(events)[:-1])[1]
+
+
+CELL = """
+class Cell:
+    value = None
+    def write(self, value): self.value = value
+    def read(self): return self.value
+    def get_size(self): return len(self.value or ())
+    def typo(self): return self.valeu
+    def cas(self, expected, new):
+        assert self.value == expected
+        self.value = new
+"""
+
+
+@pytest.mark.parametrize(("events", "expected", "reason"), [
+    ([*done("write", 1), *done("cas", "[1 2]"), *done("read", 2)], "valid", ""),
+    ([*done("write", "{:a #{1}, [2] 0.5}"), *done("get-size", 2, invoked="nil")], "valid", ""),
+    ([*done("write", 1, end="info"), *done("read", 1)], "valid", ""),
+    ([*done("write", "1 :key 1"), *done("write", "2 :key 2"), *done("cas", "[1 3] :key 1")], "valid", ""),
+    (STALE, "invalid", "read -> 1 of process 1"),
+    ([*done("write", 1, end="fail"), *done("read", 1)], "invalid", ""),
+    ([*done("write", 1), *done("read", 1, end="fail")], "unknown", "nothing to check"),
+    (done("typo", "nil"), "unknown", "AttributeError"),
+    (done("cas", 1), "unknown", "cannot be called with the value 1"),
+    (done("pop", 1), "unknown", "no method 'pop'"),
+])  # fmt: skip
+def test_class_in_a_file_is_the_model(
+    check: Check, tmp_path: Path, events: list[str], expected: str, reason: str
+) -> None:
+    (tmp_path / "cell.py").write_text(CELL)
+    found = check(written(events), "--model", f"{tmp_path}/cell.py:Cell")
+    assert found[0] == expected and reason in found[1], found
+
+
+def test_lock_of_the_guide_has_the_output_that_it_shows(tmp_path: Path) -> None:
+    section = (ROOT / "docs/histories.md").read_text().partition("## Use your own model")[2]
+    events, model, _, shown = re.findall(r"(?s)```\w+\n(.*?)```", section)[:4]
+    (tmp_path / "lock.jsonl").write_text(events)
+    (tmp_path / "lock.py").write_text(model)
+    arguments = ["--model", f"{tmp_path}/lock.py:Lock", f"{tmp_path}/lock.jsonl"]
+    result = CliRunner().invoke(check_command.check, arguments)
+    assert result.exit_code == 1
+    assert shown.partition("\n")[2] in result.stdout, result.stdout

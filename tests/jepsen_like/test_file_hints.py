@@ -69,7 +69,7 @@ def test_check_reads_only_histories_in_a_campaign_directory(folder: Path) -> Non
     (folder / "n1.log").write_text("a member's log output")
     found = CliRunner().invoke(check, [str(folder)])
     assert found.exit_code == 0
-    assert len(found.output.splitlines()) == 1
+    assert len([line for line in found.output.splitlines() if not line.startswith(" ")]) == 1
 
 
 def test_unwritable_trace_path_is_rejected_before_the_run(tmp_path: Path) -> None:

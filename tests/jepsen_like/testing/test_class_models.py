@@ -21,6 +21,7 @@ from tercet.jepsen_like.checkers import greedy
 from tercet.jepsen_like.checkers.instances import copier, fingerprint
 from tercet.jepsen_like.checkers.verdict import Limits
 from tercet.jepsen_like.testing import history as history_module
+from tercet.sim.common.violation import NothingToCheck
 
 
 @dataclass
@@ -130,6 +131,8 @@ def cell_calls(draw: st.DrawFn) -> list[Call]:
 def is_accepted(calls: list[Call], model: type) -> bool:
     try:
         history_of(calls).check(model)
+    except NothingToCheck:  # every order fits
+        return True
     except tercet.PropertyViolation:
         return False
     return True

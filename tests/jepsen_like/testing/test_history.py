@@ -110,6 +110,10 @@ def test_model_accepts_a_history_and_rejects_a_wrong_last_result(
     [
         (Stack, [], "history is empty"),
         (Stack, [("pop", UNKNOWN), ("pop", REJECTED)], "none of the 2 recorded calls has succeeded"),
+        (Stack, [("push", 1, None), ("pop", REJECTED)], "pop: 0 succeeded, 1 failed, 0 unknown"),
+        (Pool, [("take", REJECTED), ("count", 3)], "nothing to check"),
+        ("register", [("write", 1, None), ("read", UNKNOWN)], "no read has succeeded"),
+        ("kv", [("put", "a", "1", REJECTED), ("get", "a", None)], "no write is known"),
         (Pool, [("pop", 2)], "pop is not deterministic.*History.choose"),
         (Pool, [("peek", 4)], "peek is not deterministic"),
         (Stack, [("peek", 1)], "no method 'peek'"),
@@ -172,5 +176,11 @@ def test_simulated_test_fails_if_no_call_succeeds_in_any_run() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         history.check(Stack)
 
-    with pytest.raises(Unsatisfiable, match="no recorded call succeeded"):
+    with pytest.raises(Unsatisfiable, match="a history had nothing to check"):
         test()
+
+
+@pytest.mark.parametrize(("model", "write", "read"), [("register", "write", "read"), (Stack, "push", "pop")])
+def test_violation_lists_the_rejected_write_of_the_value(model: Any, write: str, read: str) -> None:
+    with pytest.raises(tercet.PropertyViolation, match=r"\(77\) -> rejected"):
+        sequential((write, 1, None), (write, 77, REJECTED), (read, 77)).check(model)
