@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -39,7 +39,7 @@ from .cluster import Cluster, SimMember, StepListener
 from .common.objects import Component, ObjectId
 from .common.violation import Checker, Violation
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
-from .engine.escape_guard import Escape
+from .engine.escape_guard import Escape, escapes_first
 from .engine.seeds import SchedulerHook
 from .engine.stalls import interrupt_stalls
 from .faults.catalog import Fault, Schedule
@@ -396,16 +396,26 @@ def _host_scheduler() -> SchedulerHook:
     return HostScheduler()
 
 
-def _operating_system(sim: SimWorld) -> AbstractContextManager[None]:
-    """Return the scope in which a run has simulated threads, which the seed preempts at their calls."""
+@contextmanager
+def _operating_system(sim: SimWorld) -> Iterator[None]:
+    """Give the run in the body simulated threads, which the seed preempts at their calls.
+
+    Raises:
+        SimulationStuck: A thread or a task has blocked outside the simulator, or has computed without end.
+    """
     from .host_os import kernel, patches, preemption  # imported lazily, as above
+    from .host_os.isolation.watchdog import ProgramHung
 
     def report_crash(_thread: str, error: BaseException) -> None:
         sim.failures.append((sim.engine.now, kernel.current_process().host.name, error))
 
     run_kernel = kernel.Kernel(sim, report_crash)
     run_kernel.preemptor.plan(preemption.Preempt.CALLS, ())
-    return patches.installed(run_kernel)
+    try:
+        with escapes_first(sim.engine.escapes), patches.installed(run_kernel):
+            yield
+    except ProgramHung as error:
+        raise SimulationStuck(str(error)) from None
 
 
 def _voter_count(cluster: Cluster) -> int:
@@ -466,7 +476,8 @@ class _Run:
         report = self.simulation.report
         # The watchdog reports a step that does not end, and then raises ``_Stalled`` in it.
         watchdog = interrupt_stalls(self.progress, STEP_CPU_SECONDS, _Stalled, self.report_stall)
-        with suppress(_Stalled), watchdog:
+        # The operating system has its own watchdog, which can also interrupt the threads of the run.
+        with suppress(_Stalled), nullcontext() if self.setup.threads else watchdog:
             try:
                 with _operating_system(self.sim) if self.setup.threads else nullcontext():
                     self.simulation.run(self.main, self.setup.until, self.setup.has_failed)
@@ -544,6 +555,8 @@ class _Run:
     async def _run_safety_phase(self) -> None:
         """Start the cluster and the clients, and play the fault schedule."""
         await self.simulation.boot(self.setup.founding_fault)
+        if self.setup.threads:  # as in a simulated test, ``tercet.connect()`` finds the cluster
+            self.sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self.cluster.endpoints)
         if self.setup.has_auth:
             self.sim.start(_AUTH_HOST, self._keep_auth_enabled)
         for context in self._contexts:

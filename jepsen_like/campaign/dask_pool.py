@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from ..workloads.user import neighbor_sources
 from .pool import NoWorkers
 from .worker import Job, JobResult, harness_failure, sources_digest
 
@@ -104,7 +105,9 @@ class DaskPool:
         future = Future[JobResult]()
         workload_file = Path(job.plan.main_workload)
         source = workload_file.read_text(encoding="utf-8") if workload_file.suffix == ".py" else None
-        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=source), future)
+        neighbors = {} if source is None else neighbor_sources(job.plan.main_workload)
+        job = msgspec.structs.replace(job, sources=sources_digest(), workload=source, neighbors=neighbors)
+        self._send(job, future)
         return future
 
     def _send(self, job: Job, future: Future[JobResult]) -> None:

@@ -22,7 +22,10 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
     if verdict == "valid":
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown" or not violations:
-        return "Inconclusive result", "A checker reached its limits, or had nothing to check."
+        return (
+            "Inconclusive result",
+            "A checker reached its limits or had nothing to check, or the workload failed.",
+        )
     headline, guarantee = _explain(*violations[0].cause())
     if violations[0].is_hypothetical:
         return f"Hypothetical: {headline}", f"{_HYPOTHETICAL} {guarantee}"

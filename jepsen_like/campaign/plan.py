@@ -37,10 +37,11 @@ from tercet.sim.run import Result, Setup, run_simulation
 
 from ..checkers.applied_order import with_applied_changes
 from ..checkers.dispatch import check_history
+from ..checkers.evidence import count_outcomes
 from ..checkers.inline import is_feature_operation
 from ..checkers.kubernetes import normalize_to_etcd
 from ..checkers.quorum_rounds import find_unconfirmed_response
-from ..checkers.verdict import Limits, Status, Verdict
+from ..checkers.verdict import Limits, Outcomes, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..workloads.accepted_errors import find_unjustified_no_space
@@ -190,6 +191,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     points: dict[str, int] = {}  # hit count for each of ``sim.recording.coverage_marks.COVERAGE_MARKS``
     operations: int
     unknown_operations: int
+    outcomes: dict[str, Outcomes] = {}  # by kind of operation
     features: tuple[str, ...] = ()  # the feature workloads that have completed an iteration
     violations: list[Violation] = []  # the first one determines the headline
     plan: Plan
@@ -281,7 +283,8 @@ def _simulate(
         options=options,
         upgrade=workload.upgrade,
         knobs=knobs,
-        threads=any(WORKLOADS[name].needs_threads for name in plan.features),
+        threads=isinstance(workload, UserWorkload)
+        or any(WORKLOADS[name].needs_threads for name in plan.features),
         mixed_settings=plan.mixed_settings,
         until=plan.until,
         has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
@@ -345,6 +348,8 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         reason = f"no operation of the workload {plan.main_workload} succeeded"
         verdict = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
     verdict = _with_anomaly_details(verdict, workload)
+    if isinstance(workload, UserWorkload):
+        verdict, violations = _without_mistakes(plan, workload, verdict, violations)
 
     violations = FailureTimeline(history, verdict, plan.clients).with_history_violation(violations)
     # The first violation determines the headline, so the hypothetical ones come last.
@@ -367,11 +372,27 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         points=result.points,
         operations=result.operations,
         unknown_operations=sum(call.outcome == "info" and not call.is_note for call in history.operations),
+        outcomes=count_outcomes(history.operations),
         features=tuple(sorted(workload.recorder.completed_features)),
         violations=violations,
         plan=plan,
     )
     return outcome, Record(history, verdict, result, workload.recorder.activity)
+
+
+def _without_mistakes(
+    plan: Plan, workload: UserWorkload, verdict: Verdict, violations: list[Violation]
+) -> tuple[Verdict, list[Violation]]:
+    """Replace the violations that a workload file may have caused itself with the verdict unknown."""
+    hosts = client_names(plan.clients)
+    mistakes = [violation for violation in violations if workload.may_have_caused(violation, hosts)]
+    if not mistakes:
+        return verdict, violations
+    reason = f"the workload has failed: {mistakes[0]}"
+    if verdict.verdict == "invalid":
+        reason += f"; that may explain why {verdict.reason}"
+    unknown = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+    return unknown, [violation for violation in violations if violation not in mistakes]
 
 
 def _complete_history(plan: Plan, workload: Clients, result: Result) -> History:

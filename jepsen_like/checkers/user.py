@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from ..history.format import History
+from ..history.format import MISTAKE, History
 from .verdict import Verdict
 
 
 def check_user_workload(history: History) -> Verdict:
-    """Return invalid with the first reported anomaly, or unknown if the final check did not complete."""
-    operations = sorted(history.operations, key=lambda operation: operation.invoke)
+    """Return invalid with the first reported anomaly, or unknown if the final check did not complete.
+
+    After a mistake of the workload, the verdict is unknown: a client that has stopped halfway through an
+    operation may be the cause of a later anomaly.
+    """
+    operations = sorted(history.operations, key=lambda operation: operation.returned or operation.invoke)
     total = len(operations)
     for position, operation in enumerate(operations):
+        if operation.f == MISTAKE:
+            reason = f"the workload has failed: {operation.error}"
+            return Verdict(verdict="unknown", checker="user", reason=reason, checked=position, total=total)
         if operation.outcome == "ok" and operation.error:
             reason = f"{operation.f}() on process {operation.process} found: {operation.error}"
             return Verdict(

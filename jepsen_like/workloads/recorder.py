@@ -183,10 +183,10 @@ class Recorder:
         self._ended.append(msgspec.structs.replace(self._open.pop(number), **outcome_fields))
 
     def report_anomaly(self, invoked: Operation, now: int, text: str) -> None:
-        """Complete the process's open operation and mark its result as an anomaly."""
+        """Complete the process's last open operation and mark its result as an anomaly."""
         number = next(
             number
-            for number, operation in self._open.items()
+            for number, operation in reversed(self._open.items())
             if operation.process == invoked.process and operation.f == invoked.f
         )
         self._record_completion(number, outcome="ok", returned=self.time(now), error=text)

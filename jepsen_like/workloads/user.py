@@ -2,8 +2,11 @@
 
 The file must define two async functions, ``client(db, rng)`` and ``check(db)``. It may also define
 ``setup(db)``, a tuple ``machines``, ``check_operations(operations)`` to check the recorded operations, and
-``faults(rng, members)`` to add faults to the generated ones. The file is reloaded for every run, so runs
-share no state. Any exception other than a ``TercetError`` is recorded with its operation as an anomaly.
+``faults(rng, members)`` to add faults to the generated ones. The file and its *neighbors*, the modules in its
+directory, are reloaded for every run, so runs share no state.
+
+A failed assertion is recorded with its operation as an anomaly. Any other exception, except a
+``TercetError``, is a *mistake*: a bug in the workload, which says nothing about the system.
 """
 
 from __future__ import annotations
@@ -11,8 +14,9 @@ from __future__ import annotations
 import inspect
 import sys
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
+from importlib import invalidate_caches
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
@@ -24,17 +28,65 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
+from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 from tercet.sim.faults.schedules import require_valid_schedule
 
-from ..history.format import Header, History, Operation
+from ..history.format import MISTAKE, Header, History, Operation
 from .recorder import Recorder
 
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
 
 _RETRY_SECONDS = 0.2
+
+
+class _Neighbors:
+    """Makes the directory of the latest workload file importable, as ``python FILE`` does."""
+
+    def __init__(self) -> None:
+        self._directory: Path | None = None
+        self._earlier_modules: set[str] = set()
+
+    def reset(self, directory: Path) -> None:
+        """Unload the neighbors of the previous file, and import from this directory from now on."""
+        for name in self.files():
+            del sys.modules[name]
+        if str(self._directory) in sys.path:
+            sys.path.remove(str(self._directory))
+        self._directory = directory
+        self._earlier_modules = set(sys.modules)
+        sys.path.insert(0, str(directory))
+        invalidate_caches()
+
+    def files(self) -> dict[str, Path]:
+        """Return the file or directory of each neighbor that has been imported, by its module's name."""
+        if self._directory is None:
+            return {}
+        files = {}
+        for name in sys.modules.keys() - self._earlier_modules:
+            package = name.partition(".")[0]
+            spec = getattr(sys.modules[name], "__spec__", None)
+            if spec is None or package in self._earlier_modules:
+                continue
+            # A package without __init__.py has no origin.
+            file = Path(spec.origin or next(iter(spec.submodule_search_locations or ()), ""))
+            # Match the package's name too, because the directory may contain a virtual environment.
+            if (file.parent / file.stem).is_relative_to(self._directory / package):
+                files[name] = file
+        return files
+
+
+_neighbors = _Neighbors()
+
+
+def neighbor_sources(file: str) -> dict[str, str]:
+    """Load a workload file, and return the source of each neighbor that it has imported, by relative path."""
+    load_workload(file)
+    directory = Path(file).resolve().parent
+    paths = (path for path in _neighbors.files().values() if path.suffix == ".py")
+    return {path.relative_to(directory).as_posix(): path.read_text(encoding="utf-8") for path in paths}
 
 
 def load_workload(file: str) -> ModuleType:
@@ -48,6 +100,7 @@ def load_workload(file: str) -> ModuleType:
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
         raise ValueError(f"workload file {file!r} does not exist")
+    _neighbors.reset(path.resolve().parent)
     module = module_from_spec(spec)
     sys.modules[name] = module
     try:
@@ -122,18 +175,35 @@ class UserWorkload:
         if check is None:
             return history
         now = self.recorder.time(0)  # the next unused timestamp, after all operations
+        anomaly = None
         try:
-            anomaly = check(history.operations)
-        except (Exception, SystemExit) as error:
+            result = check(history.operations)
+            if not isinstance(result, str | None):  # False could mean "failed" or "no violation"
+                raise TypeError(
+                    f"check_operations returned {result!r}: return a description of the violation, or None"
+                )
+            anomaly = result
+        except AssertionError as error:
             anomaly = _describe_error(self._file, error)
-        if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
-            anomaly = f"check_operations returned {anomaly!r}: return a description of the violation, or None"
+        except (Exception, SystemExit) as error:
+            self._record_mistake("check_operations", 0, now, error)
         self.recorder.note(
             Operation(
                 0, "check_operations", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or ""
             )
         )
         return self.recorder.history()
+
+    def may_have_caused(self, violation: Violation, client_hosts: Collection[str]) -> bool:
+        """Return whether the file's code can explain a violation: it has escaped, crashed or not returned."""
+        if violation.checker == Checker.ISOLATION or violation.cause() == (Checker.LIVENESS, "progress"):
+            return True
+        return violation.checker in (Checker.CRASH, Checker.LIVENESS) and violation.host in client_hosts
+
+    def _record_mistake(self, function: str, process: int, now: int, error: BaseException) -> None:
+        text = f"{function}() raised {_describe_error(self._file, error)}"
+        note = Operation(process, MISTAKE, self.recorder.time(now), error=text, description=text)
+        self.recorder.note(note)
 
     async def client(self, context: ClientContext) -> None:
         """Run one client until ``context.stop``.
@@ -161,12 +231,15 @@ class UserWorkload:
             try:
                 await self.module.setup(db)
                 needs_setup = False
-            except TercetError:
+            except (Exception, SystemExit) as error:
+                if unexpected := _unexpected_errors(error):
+                    self._record_mistake("setup", context.number, context.now(), unexpected[0])
+                    break
                 await context.world.clock.sleep(_RETRY_SECONDS)
         self._setup_done.set()
 
     async def _call(self, name: str, call: Callable[[], Awaitable[object]], context: ClientContext) -> None:
-        """Run and record a function of the file. Any exception but a ``TercetError`` is an anomaly."""
+        """Run and record a function of the file, with its anomaly or its mistake."""
         operation = Operation(context.number, name, 0)
 
         async def act() -> str | None:
@@ -177,8 +250,21 @@ class UserWorkload:
 
         try:
             await self.recorder.call(operation, act, context.now)
-        except (Exception, SystemExit) as error:  # a failed assertion or a bug in the file
-            self.recorder.report_anomaly(operation, context.now(), _describe_error(self._file, error))
+        except (Exception, SystemExit) as error:
+            unexpected = _unexpected_errors(error)
+            mistakes = [leaf for leaf in unexpected if not isinstance(leaf, AssertionError)]
+            if mistakes:
+                self._record_mistake(name, context.number, context.now(), mistakes[0])
+            elif unexpected:
+                anomaly = _describe_error(self._file, unexpected[0])
+                self.recorder.report_anomaly(operation, context.now(), anomaly)
+
+
+def _unexpected_errors(error: BaseException) -> list[BaseException]:
+    """Return the error, or the errors that a nursery has grouped, without those that faults cause."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for inner in error.exceptions for leaf in _unexpected_errors(inner)]
+    return [] if isinstance(error, TercetError) else [error]
 
 
 def _describe_error(file: str, error: BaseException) -> str:

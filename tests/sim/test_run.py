@@ -242,4 +242,4 @@ def test_check_operations_that_returns_a_boolean_does_not_pass(tmp_path: Path) -
     found = _invoke(
         "--seeds", "1", "--faults", "none", "--nodes", "1", "--workload", str(tmp_path / "own.py")
     )
-    assert found.exit_code == 1 and "check_operations returned False" in found.stdout
+    assert found.exit_code == 2 and "check_operations returned False" in " ".join(found.stdout.split())

@@ -10,6 +10,7 @@ from tercet.jepsen_like.campaign.constraints import parse_constraints
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.campaign_command import campaign
+from tercet.jepsen_like.workloads.user import neighbor_sources
 from tercet.sim.faults.kind import Fault
 
 from tests.support.paths import ROOT
@@ -109,23 +110,25 @@ async def client(db, rng): await db.call(Wheel.spin)
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("source", "verdict", "reason"), [
-    ("async def check(db): return False", "invalid", "check returned False"),
+    ("async def check(db): return False", "unknown", "check returned False"),
     ("async def check(db): await db.call('no.such')", "unknown", "unknown state machine"),
     ("def check_operations(calls): assert not calls", "invalid", "AssertionError at wrong.py:"),
-    ("async def client(db, rng):\n    while True: pass", "invalid", "while True"),
-    ("async def check(db): raise SystemExit(0)", "invalid", "SystemExit: 0 at wrong.py:"),
+    ("async def client(db, rng):\n    while True: pass", "unknown", "while True"),
+    ("async def check(db): raise SystemExit(0)", "unknown", "SystemExit: 0 at wrong.py:"),
     (SPINNING_COMMAND, "invalid", "wheel.spin has not returned"),
-], ids=["result", "error", "assertion", "endless client", "exit", "endless command"])  # fmt: skip
+    ("async def setup(db): 1 / 0", "unknown", "setup() raised ZeroDivisionError"),
+    ("import trio\nasync def check(db): await trio.sleep_forever()", "unknown", "did not finish"),
+], ids=["result", "error", "assertion", "endless client", "exit", "command", "setup", "wait"])  # fmt: skip
 def test_mistake_in_a_hook_is_named(
     source: str, verdict: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.5)
+    monkeypatch.setattr("tercet.sim.host_os.isolation.watchdog.CPU_SECONDS", 1.5)
     monkeypatch.setattr("tercet.sim.world.user_code.CPU_SECONDS", 0.3)
     file = tmp_path / "wrong.py"
     file.write_text(f"{BANK.read_text()}\n{source}\n")
     outcome, _ = run_plan(
         seeded_plan(
-            seed=1, pause_ms=2000, nodes=1, seconds=0.5, clients=3, workloads=(str(file),), schedule=()
+            seed=1, pause_ms=2000, nodes=1, seconds=0.5, clients=1, workloads=(str(file),), schedule=()
         )
     )
     assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason
@@ -148,3 +151,38 @@ def test_mistake_in_the_faults_is_a_usage_error(result: str, message: str, tmp_p
     options = ["--workload", str(file), "--seeds", "1..1", "--folder", str(tmp_path / "runs")]
     found = CliRunner().invoke(campaign, ["run", *options])
     assert found.exit_code == 2 and message in found.output
+
+
+ORDINARY_PROGRAM = """
+import asyncio, logging, random, time, uuid
+import tercet, trio
+from shop import stock
+
+async def setup(db):
+    stock.setups += 1
+
+async def client(db, rng):
+    logging.getLogger("shop").warning("stock is low")
+    print("ordering")
+    await trio.to_thread.run_sync(asyncio.run, asyncio.sleep(0.01))
+    await db.put("order", "1")
+    return f"{uuid.uuid4()} {random.random()} {time.time()}"
+
+async def check(db):
+    async with tercet.connect() as other:
+        assert (await other.get("order"), stock.setups) == ("1", 1)
+"""
+
+
+@pytest.mark.costly
+def test_file_uses_its_neighbors_and_the_standard_library_deterministically(tmp_path: Path) -> None:
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "stock.py").write_text("setups = 0")
+    file = tmp_path / "orders.py"
+    file.write_text(ORDINARY_PROGRAM)
+    plan = seeded_plan(seed=1, nodes=1, seconds=0.2, clients=1, workloads=(str(file),), schedule=())
+    outcome, record = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.outcomes["check"].ok == 1
+    assert run_plan(plan)[1].history == record.history
+    assert neighbor_sources(str(file)) == {"shop/stock.py": "setups = 0"}
