@@ -2,6 +2,7 @@
 
 ``SimWorld`` owns the engine, the network and the hosts. A program is an async function that takes a
 ``World``. The supervisor starts it, records its exception, and ignores exceptions raised after it was killed.
+A process inherits no context variables from the task that starts it, which may belong to another host.
 
 A crash first invalidates all handles of the process, then cuts its sockets and its disk, and only then
 cancels its tasks, so cleanup code has no visible effect.
@@ -12,7 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
-from contextvars import copy_context
+from contextvars import Context
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -248,7 +249,8 @@ class SimWorld:
             self.on_lifecycle(name, Lifecycle.START)
         process = self._new_main_process(host)
         self._add_to_digest(_STARTED, host, process.number)
-        self._nursery.start_soon(self._supervise, process, program, name=f"{name}#{process.number}")
+        start_task = partial(self._nursery.start_soon, name=f"{name}#{process.number}")
+        Context().run(start_task, self._supervise, process, program)
         return process
 
     def spawn(self, name: str, run: Callable[[Process], Awaitable[object]], task_name: str) -> Process:
@@ -261,7 +263,7 @@ class SimWorld:
         process = self._new_process(host)
         self._assign_pid(process)
         host.children.append(process)
-        context = copy_context()
+        context = Context()
         context.run(CURRENT_PROCESS.set, process)
         context.run(CURRENT_WORLD.set, process.world)
         context.run(partial(self._nursery.start_soon, name=task_name), run, process)
