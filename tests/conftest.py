@@ -13,6 +13,8 @@ import signal
 import hypothesis
 import pytest
 
+from tercet.sim.search.hypothesis_calls import freeze_heap
+
 from tests.support.paths import TOOLS
 from tests.support.plugins.durations import Durations
 from tests.support.plugins.leaks import LeakCheck
@@ -80,7 +82,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _freeze_earlier_objects() -> None:
     """Keep the garbage collector from traversing all modules, items and reports again and again."""
     gc.collect()
-    gc.freeze()
+    freeze_heap()
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -7,6 +7,7 @@ several worlds, and runs the baseline, given seeds and replays without Hypothesi
 
 from __future__ import annotations
 
+import gc
 import sys
 import traceback
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,6 +20,7 @@ from hypothesis.core import StateForActualGivenExecution
 from hypothesis.errors import StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.internal.conjecture.engine import ConjectureRunner
+from hypothesis.internal.entropy import deterministic_PRNG
 from hypothesis.reporting import with_reporter
 
 from ..common.violation import NothingToCheck
@@ -100,6 +102,17 @@ def forget_current_example() -> None:
 def outside_current_example() -> AbstractContextManager[None]:
     """Let the body run another Hypothesis test, which Hypothesis would reject as nested."""
     return _current_build_context.with_value(None)
+
+
+def freeze_heap() -> None:
+    """Call ``gc.freeze``, after Hypothesis has registered the calling thread's random generator.
+
+    Hypothesis does that on first use, and warns unless ``gc.get_referrers`` finds an owner of the generator.
+    That function skips frozen objects.
+    """
+    gc.unfreeze()
+    with deterministic_PRNG():
+        gc.freeze()
 
 
 def draw_integer(low: int, high: int) -> int:

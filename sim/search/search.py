@@ -41,7 +41,13 @@ from .baselines import BaselinePool
 from .budget import SearchBudget, Shard, cpu_seconds
 from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
-from .hypothesis_calls import draw_integer, outside_current_example, target_coverage, target_scores
+from .hypothesis_calls import (
+    draw_integer,
+    freeze_heap,
+    outside_current_example,
+    target_coverage,
+    target_scores,
+)
 from .last_failure import LastFailure
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
@@ -86,7 +92,7 @@ def _frozen_heap() -> Iterator[None]:
 
     Every few runs cause a full collection, which would spend most of its time on the imported modules.
     """
-    gc.freeze()
+    freeze_heap()
     try:
         yield
     finally:

@@ -172,7 +172,7 @@ def simulate_packages(only: tuple[str, ...], arguments: Arguments) -> None:
     # These packages configure logging when they are imported, so they get their own process.
     files = " ".join(f"{_PUBLISHED}/{name}.py" for name in only)
     run_pytest(
-        f"-n 2 -W ignore {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("published")
+        f"-n 2 -W default {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("published")
     )
 
 
@@ -182,7 +182,7 @@ def simulate_applications(only: tuple[str, ...], arguments: Arguments) -> None:
     """Published applications in the simulator. Needs PostgreSQL, Redis and a C compiler."""
     files = " ".join(f"{_PUBLISHED}/{name}.py" for name in only)
     run_pytest(
-        f"-W ignore {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("applications")
+        f"-W default {files}", arguments, PYTHONHASHSEED="0", PYTHONPATH=_install_packages("applications")
     )
 
 

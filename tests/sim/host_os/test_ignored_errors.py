@@ -19,7 +19,8 @@ import trio
 import tercet
 from tercet.sim.testbed.world import SimulatedWorld
 
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+# pytest would report the error that ``destructor`` raises, as it does without the simulator.
+pytestmark = pytest.mark.filterwarnings("ignore:.*Resource.__del__:pytest.PytestUnraisableExceptionWarning")
 
 Raise = Callable[..., None]
 

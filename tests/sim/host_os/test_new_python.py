@@ -87,3 +87,23 @@ def test_only_a_synchronous_flush_of_a_map_is_durable(flag: str, outcomes: set[b
         return await host.run(Path("file").read_bytes)
 
     assert {SimulatedWorld(seed).run(test) for seed in range(12)} == outcomes
+
+
+IDLE_TEST = """
+import hypothesis, tercet, trio
+
+@hypothesis.settings(max_examples=2, derandomize=True)
+@tercet.simulate(faults="kill")
+async def test_idle(world):
+    world.host("app", trio.sleep_forever)
+    await trio.sleep(3)
+"""
+
+
+@since(3, 14)
+@pytest.mark.costly
+def test_first_search_of_a_process_causes_no_warning(tmp_path: Path) -> None:
+    (tmp_path / "test_idle.py").write_text(IDLE_TEST)
+    command = [sys.executable, "-m", "pytest", "-Werror", "--disable-plugin-autoload", "-p", "tercet"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert result.returncode == 0, result.stdout

@@ -75,7 +75,7 @@ def test_executor_with_real_threads_is_rejected() -> None:
         run(lambda: executor.submit(list))
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 def test_releasing_the_file_of_another_process_is_no_escape() -> None:
     pool: list[Any] = []
 

@@ -41,7 +41,7 @@ def test_command_runs_on_the_loop_of_asyncio(start: str, capsys: pytest.CaptureF
     assert SUMMARY in capsys.readouterr().err
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:uvloop")  # its ``install`` is deprecated
 def test_copy_of_the_test_is_replaced_only_during_a_run(capsys: pytest.CaptureFixture[str]) -> None:
     @tercet.simulate(faults="none", seeds=0)
     async def test(world: tercet.SimulatedWorld) -> None:
