@@ -291,6 +291,13 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "time.asctime": _asctime,
     "os.times": _process_times,
     "time.sleep": threads.sleep,
+    # ``host_dates`` is itself a ``travel``, which these calls would replace, end or fail to change.
+    **_rejecting_each(
+        "time_machine.travel.start time_machine.travel.stop"
+        " time_machine.Traveller.move_to time_machine.Traveller.shift"
+        " time_machine.TimeMachineFixture.move_to time_machine.TimeMachineFixture.shift",
+        "each host has its own clock; change it with world.skew(host, seconds)",
+    ),
     # Entropy and identity
     "os.urandom os.getrandom random._urandom ssl.RAND_bytes": environment.urandom,
     "random.Random.seed": environment.seed_generator,
@@ -376,6 +383,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     # Child processes
     "subprocess._active": FreshValue(list),
     "subprocess._CAN_USE_PIDFD_OPEN subprocess._CAN_USE_KQUEUE": FreshValue(lambda: False),
+    "trio._subprocess.can_try_pidfd_open": FreshValue(lambda: False),
+    "trio._subprocess.wait_child_exiting": lambda child: family.wait_without_reaping(child.pid),
     "asyncio.unix_events.can_use_pidfd": _returns(False),
     # Until Python 3.14, asyncio's loop needs this method, which uvloop's policy does not implement.
     "asyncio.events.AbstractEventLoopPolicy.get_child_watcher": lambda _: asyncio.ThreadedChildWatcher(),

@@ -22,6 +22,7 @@ from typing import Any, Final
 from ...world.host import Process
 from ..kernel import block, current_kernel, current_process, os_error, system_call
 from ..process_state import ProcessState
+from ..waiting import until
 from . import signals
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -162,11 +163,7 @@ def _wait_and_reap(pid: int, options: int) -> Process | None:
     """
     caller = system_call()
     state = current_kernel().state(caller)
-
-    def can_stop_waiting() -> bool:
-        children = _select_children(state, pid)
-        return not children or any(not child.alive for child in children)
-
+    can_stop_waiting = partial(_can_stop_waiting, state, pid)
     timeout = 0 if options & _WNOHANG else None
     if not block("os.waitpid", can_stop_waiting, timeout, state.child_ended):  # only with WNOHANG
         return None
@@ -176,6 +173,18 @@ def _wait_and_reap(pid: int, options: int) -> Process | None:
                 state.children.remove(child)
             return child
     raise os_error(errno.ECHILD)  # the wait has ended because ``pid`` selects no child
+
+
+async def wait_without_reaping(pid: int) -> None:
+    """Suspend a Trio task until its child ``pid`` has ended. Trio itself would wait in a real thread."""
+    state = current_kernel().state()
+    await until(partial(_can_stop_waiting, state, pid), seconds=None, queues=[state.child_ended])
+
+
+def _can_stop_waiting(parent: ProcessState, pid: int) -> bool:
+    """Return whether ``pid`` selects a child that has ended, or no child at all."""
+    children = _select_children(parent, pid)
+    return not children or any(not child.alive for child in children)
 
 
 def _select_children(parent: ProcessState, pid: int) -> list[Process]:

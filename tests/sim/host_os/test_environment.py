@@ -15,15 +15,18 @@ import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+import time_machine
 import trio
 
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.start_time import wall_start_seconds
 from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.world.world import SimWorld
 
 from tests.support.sim.host_os.programs import run
 
@@ -169,3 +172,77 @@ def test_basic_config_works_and_the_run_restores_the_root_logger(monkeypatch: py
     monkeypatch.setattr(logging.root, "handlers", [])  # without those of pytest
     assert run(program)[0] == "started\n"
     assert (logging.root.level, logging.root.handlers) == (level, [])
+
+
+TENANT = ContextVar("tenant", default="unset")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_program_starts_and_restarts_with_empty_context_variables(is_async: bool) -> None:
+    seen = []
+
+    def in_thread() -> None:
+        seen.append(TENANT.get())
+        TENANT.set("program")
+        time.sleep(100)
+
+    async def on_trio() -> None:
+        seen.append(TENANT.get())
+        TENANT.set("program")
+        await trio.sleep(100)
+
+    async def test(world: SimulatedWorld) -> None:
+        TENANT.set("test")
+        world.host("app", on_trio if is_async else in_thread)
+        await trio.sleep(1)
+        with world.crash("app"):
+            await trio.sleep(1)
+        await trio.sleep(5)
+        seen.append(TENANT.get())
+
+    SimulatedWorld(1).run(test)
+    assert seen == ["unset", "unset", "test"]
+
+
+def test_main_process_of_a_host_starts_with_empty_context_variables() -> None:
+    sim = SimWorld(1)
+    seen = []
+
+    async def member(_: object) -> None:
+        seen.append(TENANT.get())
+
+    async def main() -> None:
+        TENANT.set("test")
+        await sim.start("n1", member).done.wait()
+
+    sim.run(main)
+    assert seen == ["unset"]
+
+
+@pytest.mark.parametrize("name", ["start", "stop", "move_to", "shift", "fixture.move_to", "fixture.shift"])
+def test_time_machine_is_refused_during_a_run(name: str) -> None:
+    travel = time_machine.travel(1000, tick=False)
+    fixture = time_machine.TimeMachineFixture()
+    with travel as traveller:
+        calls: dict[str, Callable[[], object]] = {
+            "start": lambda: time_machine.travel(0).start(),
+            "stop": lambda: travel.stop(),
+            "move_to": lambda: traveller.move_to(0),
+            "shift": lambda: traveller.shift(1),
+            "fixture.move_to": lambda: fixture.move_to(0),
+            "fixture.shift": lambda: fixture.shift(1),
+        }
+        with pytest.raises(Escape, match=r"time_machine.* called from .*test_environment.*world\.skew"):
+            run(calls[name])
+        fixture.stop()
+        assert time.time() == 1000
+
+
+def test_travel_that_began_before_a_run_does_not_reach_its_hosts() -> None:
+    def read_clocks() -> tuple[datetime, float]:
+        time.sleep(60)
+        return datetime.now(UTC), time.time()
+
+    expected = run(read_clocks)
+    with time_machine.travel(0):
+        assert run(read_clocks) == expected

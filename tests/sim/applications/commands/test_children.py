@@ -122,6 +122,7 @@ def test_version_control_is_not_installed(tmp_path: Path) -> None:
         ("app", "import os; os.fork()", "fork is not simulated; keep the program in the foreground"),
         ("rq", "import os; os.fork()", "-w rq.worker.SimpleWorker"),
         ("app", "import subprocess; subprocess.run('env')", "env is not a Python program.*PATH"),
+        ("app", "import trio; trio.run(trio.run_process, ['env'])", "env is not a Python program.*PATH"),
         ("app", "import multiprocessing as m; m.Process(target=lambda: 0).start()", "cannot pickle this one"),
     ],
 )
@@ -150,3 +151,27 @@ def test_thread_raises_an_asynchronous_exception_when_its_wait_ends(tmp_path: Pa
     """
     write(tmp_path, app=source)
     assert run_side_by_side(tmp_path, "python app.py") == ["0\n1\n4"]
+
+
+@pytest.mark.parametrize("fault", ["kill", "terminate", "pause"])
+@pytest.mark.parametrize("has_main_thread", [False, True])
+@pytest.mark.parametrize("seed", range(2))
+def test_trio_program_recovers_from_a_fault_during_run_process(
+    fault: str, has_main_thread: bool, seed: int
+) -> None:
+    async def build() -> bytes:
+        command = ["python", "-c", "import time; time.sleep(10); print('built')"]
+        return (await trio.run_process(command, capture_stdout=True, capture_stderr=True)).stdout
+
+    async def test(world: SimulatedWorld) -> None:
+        host = world.host("app")
+        program = host.start(trio.run, build) if has_main_thread else host.start(build)
+        await trio.sleep(1)
+        with world.inflict(fault, "app"):
+            await trio.sleep(20)
+        assert await program.wait() == b"built\n"
+        assert program.starts == (1 if fault == "pause" else 2)
+        host.start(build)  # the run ends while this child is alive
+        await trio.sleep(1)
+
+    SimulatedWorld(seed).run(test)

@@ -58,6 +58,8 @@ PROGRAMS_IN_CI = {
     "limits.settings_of_the_interpreter_are_not_shared",
     "processes.fork",
     "processes.statuses_of_children",
+    "processes.trio_open_process",
+    "processes.trio_run_process",
     "startup.console_script",
     "startup.module",
     "warnings.shown_once_in_each_process",
