@@ -67,6 +67,7 @@ from .campaign.runner import Summary, can_shrink, run_campaign, shrink_run
 from .campaign.store import counted, describe_run, load_plan, load_run, save_run, unused_path
 from .campaign.trust import require_trusted, trust_options
 from .campaign.worker import sources_digest
+from .checkers.evidence import format_outcomes
 from .checkers.verdict import EXIT_CODES, Status
 from .mutations.listing import list_mutations_callback
 from .real.effects import NoEffect
@@ -75,7 +76,7 @@ from .real.processes import NeverStarted
 from .real.runner import power_cut_warning, process_plans, require_supported, run_against
 from .real.shrink import TRIES, shrink_on_processes
 from .workloads.registry import parse_workloads, require_workloads, workload_names
-from .workloads.user import load_workload
+from .workloads.user import load_workload, neighbor_sources
 
 _DIRECTORY = click.Path(path_type=Path)
 _TRUST = click.option(
@@ -188,6 +189,9 @@ class _RunOptions(msgspec.Struct, frozen=True):
         }
         if self.workload.endswith(".py"):
             settings["digest of the workload file"] = _file_digest(self.workload)
+            directory = Path(self.workload).resolve().parent
+            for name in sorted(neighbor_sources(self.workload)):
+                settings[f"digest of {name}"] = _file_digest(directory / name)
         if self.against:
             program = shlex.split(self.against)[0]
             settings["digest of the program"] = _file_digest(shutil.which(program) or program)
@@ -221,7 +225,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
         program = Path(shlex.split(self.against)[0]).name if self.against else ""
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
         directory = Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}")
-        return unused_path(directory, lambda path: can_resume(path, settings))
+        return unused_path(directory, lambda path: can_resume(path, settings, fail_fast=self.fail_fast))
 
     def should_stop(self, outcome: RunResult, elapsed_seconds: float) -> bool:
         """Return whether the campaign should stop after this result."""
@@ -229,7 +233,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
         return is_out_of_time or (self.fail_fast and outcome.verdict == "invalid")
 
 
-def _file_digest(path: str) -> str:
+def _file_digest(path: str | Path) -> str:
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()[:16]
 
@@ -749,7 +753,7 @@ def report(folders: tuple[Path, ...], seeds: str | None, as_json: bool) -> None:
             {"summary": summary, "verdict": summary.verdict, "seeds": requested, "settings": stored.settings}
         )
         sys.exit(EXIT_CODES[summary.verdict])
-    for line in (*summary_lines(summary), *coverage_lines(summary)):
+    for line in (*summary_lines(summary), *format_outcomes(summary.outcomes), *coverage_lines(summary)):
         click.echo(line)
     for outcome in stored.outcomes:
         if outcome.verdict != "valid":

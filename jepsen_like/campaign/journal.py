@@ -192,10 +192,17 @@ def _locked(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def can_resume(directory: Path, settings: Settings) -> bool:
-    """Return whether the directory has an unfinished campaign with these settings, which is not running."""
+def can_resume(directory: Path, settings: Settings, *, fail_fast: bool) -> bool:
+    """Return whether the directory has an unfinished campaign with these settings, which is not running.
+
+    With ``fail_fast``, a confirmed failure finishes a campaign. Resuming it would run nothing, and would
+    report that failure even after the user has fixed the server.
+    """
     try:
         stored = load_campaign(directory)
+        final_verdicts = {outcome.verdict for outcome in stored.outcomes if not outcome.is_provisional}
+        if fail_fast and "invalid" in final_verdicts:
+            return False
         with _locked(directory):
             has_provisional = any(outcome.is_provisional for outcome in stored.outcomes)
             return stored.settings == settings and (has_provisional or bool(stored.missing()))

@@ -16,6 +16,7 @@ from tercet.sim.common.progress_bar import ProgressBar
 from tercet.sim.faults.nemesis import PROXY_FAULT
 from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
+from ..checkers.evidence import missing_campaign_evidence
 from .concrete import RUNS_MAX
 from .dedupe import group_by_cause
 from .explanations import explain_verdict
@@ -171,7 +172,7 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
 
 
 def summary_lines(summary: Summary) -> list[str]:
-    """Return the summary of a campaign in 4 to 6 lines."""
+    """Return the summary of a campaign in 4 to 7 lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
     features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
     verdicts = f"{summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
@@ -187,6 +188,8 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
     if summary.missing:
         lines.append(f"missing seeds: {format_ranges(summary.missing)}")
+    if not summary.invalid and (reason := missing_campaign_evidence(summary.outcomes)):
+        lines.append(f"the verdict is unknown: {reason}")
     return lines
 
 

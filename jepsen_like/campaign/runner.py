@@ -22,6 +22,8 @@ import msgspec
 from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.shrink import ObservedFaults
 
+from ..checkers.evidence import missing_campaign_evidence
+from ..checkers.verdict import Outcomes
 from .concrete import find_concrete
 from .dask_pool import DaskPool
 from .journal import SeedRange
@@ -50,7 +52,7 @@ class CampaignListener:
         """Report a message for the user. May be called from any thread."""
 
     def on_failure(self, outcome: RunResult) -> None:
-        """Report a failure as soon as it is found. The campaign yields its final result later."""
+        """Report a failure as soon as it is found. The campaign yields its final result, unless it stops."""
 
     def on_search(self, hypothetical: RunResult, run_folder: Path | None) -> None:
         """Report that the search for a concrete failure begins, and where the hypothetical one is saved."""
@@ -69,6 +71,7 @@ class Summary(msgspec.Struct, kw_only=True):
     mismatches: int = 0
     real: bool = False  # real processes: ``virtual_seconds`` is wall time, and there are no digests
     operations: int = 0
+    outcomes: dict[str, Outcomes] = msgspec.field(default_factory=dict)  # by kind, of the main workloads
     virtual_seconds: float = 0.0
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
@@ -90,6 +93,9 @@ class Summary(msgspec.Struct, kw_only=True):
         self.operations += outcome.operations
         self.virtual_seconds += outcome.virtual_seconds
         self.cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
+        for kind, counts in outcome.outcomes.items():
+            if "." not in kind:  # the kinds of a feature workload have its name as a prefix
+                self.outcomes[kind] = self.outcomes.get(kind, Outcomes()) + counts
         for kind, count in outcome.faults_fired.items():
             self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
         for name in outcome.plan.features:
@@ -103,7 +109,9 @@ class Summary(msgspec.Struct, kw_only=True):
         """The verdict of the whole campaign."""
         if self.invalid:
             return "invalid"
-        return "unknown" if self.unknown or self.missing or not self.runs else "valid"
+        if self.unknown or self.missing or not self.runs or missing_campaign_evidence(self.outcomes):
+            return "unknown"
+        return "valid"
 
 
 def run_campaign(
@@ -143,10 +151,12 @@ def run_campaign(
         second_pool = open_pool(_OTHER_HASH_SEED) if check_determinism else None
         searched_causes: set[tuple[str, str]] = set()
         queue: list[_Queued] = []
-        stack.callback(_save_uncounted_failures, queue, folder, listener)
+        has_failed = False
+        stack.callback(lambda: _save_later_failures(queue, folder, listener, has_failed=has_failed))
         for outcome, second_outcome in _run_queued(plans, queue, pool, second_pool, listener):
             if second_outcome is not None:
                 outcome = _checked_for_determinism(outcome, second_outcome)
+            has_failed = has_failed or outcome.verdict == "invalid"
             run_folder = _run_folder(folder, outcome)
             if outcome.verdict != "valid" and run_folder is not None:
                 save_plan(run_folder, outcome.plan)
@@ -180,13 +190,25 @@ class _Queued(NamedTuple):
         return _outcome_of(self.first), None if self.second is None else _outcome_of(self.second)
 
 
-def _save_uncounted_failures(queue: list[_Queued], folder: Path | None, listener: CampaignListener) -> None:
-    """Save the plans that have failed while an earlier one was running, if the campaign stops before them."""
+def _save_later_failures(
+    queue: list[_Queued], folder: Path | None, listener: CampaignListener, *, has_failed: bool
+) -> None:
+    """Save the plans that have failed while an earlier one was running, if the campaign stops before them.
+
+    Unless the campaign ``has_failed`` already, report the first one, so that the campaign cannot pass.
+    """
     for queued in queue:
         if folder is None or queued.unfinished() or queued.first.cancelled() or queued.first.exception():
             continue
         outcome = queued.first.result().outcome
-        if outcome is not None and outcome.verdict == "invalid":
+        if outcome is None or outcome.verdict != "invalid":
+            continue
+        # The signal that stops the campaign may also have killed a worker, which is a harness failure.
+        if not has_failed and outcome.checker not in _HARNESS_CHECKERS:
+            save_plan(folder / f"seed-{outcome.seed}", outcome.plan)
+            listener.on_failure(outcome)
+            has_failed = True
+        else:
             run_folder = folder / "uncounted" / f"seed-{outcome.seed}"
             save_plan(run_folder, outcome.plan)
             listener.on_message(f"a later seed has failed, and is not counted; its plan is in {run_folder}")

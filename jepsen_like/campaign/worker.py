@@ -37,7 +37,7 @@ class Job(msgspec.Struct, frozen=True):
     keep: str = ""  # directory name for the run's files; "": do not return files
     sources: str = ""  # required ``sources_digest``; "": any
     workload: str | None = None  # source of a user workload, whose file may not exist on the worker
-    neighbors: dict[str, str] = {}  # sources of the modules that it imports, by relative path
+    neighbors: dict[str, bytes] = {}  # sources of the modules that it imports, by relative path
 
 
 class JobResult(msgspec.Struct, frozen=True):
@@ -105,9 +105,9 @@ def _local_workload(job: Job) -> Iterator[Plan]:
         return
     with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
         file = Path(directory) / Path(job.plan.main_workload).name
-        for name, source in {**job.neighbors, file.name: job.workload}.items():
+        for name, source in {**job.neighbors, file.name: job.workload.encode()}.items():
             Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
-            Path(directory, name).write_text(source, encoding="utf-8")
+            Path(directory, name).write_bytes(source)
         yield msgspec.structs.replace(job.plan, workloads=(str(file),))
 
 

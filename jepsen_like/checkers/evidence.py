@@ -17,6 +17,7 @@ from .models import MODELS, register_state
 from .verdict import Outcomes
 
 _READS: Final = ("read", "get")
+_WRITES: Final = ("write", "put", "append", "cas", "txn", "delete")
 #: The most writes that a story shows besides the failing core, which they must not displace.
 SHOWN_WRITES_MAX: Final = 10
 
@@ -36,6 +37,18 @@ def format_outcomes(outcomes: Mapping[str, Outcomes]) -> list[str]:
         f"{kind}: {count.ok} succeeded, {count.fail} failed, {count.info} unknown"
         for kind, count in outcomes.items()
     ]
+
+
+def missing_campaign_evidence(outcomes: Mapping[str, Outcomes]) -> str:
+    """Return why a campaign with these totals has not tested its reads or its writes, or "".
+
+    The rule does not apply to each run, because the faults of a short one can prevent all of either.
+    """
+    for noun, kinds in (("read", _READS), ("write", _WRITES)):
+        attempted = [outcomes[kind] for kind in kinds if kind in outcomes]
+        if attempted and not any(count.ok for count in attempted):
+            return f"no {noun} has succeeded in any run"
+    return ""
 
 
 def missing_evidence(history: History, model: str) -> str:

@@ -68,6 +68,9 @@ class Outcomes(msgspec.Struct, frozen=True):
     fail: int = 0
     info: int = 0
 
+    def __add__(self, other: Outcomes) -> Outcomes:
+        return Outcomes(self.ok + other.ok, self.fail + other.fail, self.info + other.info)
+
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The result of one checker.

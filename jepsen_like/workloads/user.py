@@ -81,12 +81,12 @@ class _Neighbors:
 _neighbors = _Neighbors()
 
 
-def neighbor_sources(file: str) -> dict[str, str]:
+def neighbor_sources(file: str) -> dict[str, bytes]:
     """Load a workload file, and return the source of each neighbor that it has imported, by relative path."""
     load_workload(file)
     directory = Path(file).resolve().parent
     paths = (path for path in _neighbors.files().values() if path.suffix == ".py")
-    return {path.relative_to(directory).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+    return {path.relative_to(directory).as_posix(): path.read_bytes() for path in paths}
 
 
 def load_workload(file: str) -> ModuleType:

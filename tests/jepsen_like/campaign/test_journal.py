@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 from tercet.jepsen_like.campaign.journal import load_campaign, missing_seeds, open_journal
 from tercet.jepsen_like.campaign.plan import Plan, RunResult
 from tercet.jepsen_like.campaign_command import campaign
-from tercet.jepsen_like.checkers.verdict import Status
+from tercet.jepsen_like.checkers.verdict import Outcomes, Status
 
 SEEDS = st.integers(0, 12)
 
 
-def result(seed: int, verdict: Status = "valid") -> RunResult:
+def result(seed: int, verdict: Status = "valid", **outcomes: Outcomes) -> RunResult:
     return RunResult(
         seed=seed, digest="", verdict=verdict, virtual_seconds=1, cpu_seconds=1, check_seconds=0,
-        faults_fired={}, operations=10, unknown_operations=0, plan=Plan(seed=seed),
+        faults_fired={}, operations=10, unknown_operations=0, outcomes=outcomes, plan=Plan(seed=seed),
     )  # fmt: skip
 
 
@@ -88,6 +88,19 @@ def test_other_version_is_neither_resumed_nor_merged() -> None:
     assert "cannot merge b with a: its version" in output_of("report a b", 2)
 
 
+@pytest.mark.parametrize(
+    ("failing", "working", "noun"), [("get", "put", "read"), ("read", "cas", "read"), ("txn", "get", "write")]
+)
+def test_campaign_needs_a_successful_read_and_write(failing: str, working: str, noun: str) -> None:
+    outcomes = {failing: Outcomes(fail=3, info=1), working: Outcomes(ok=5), "leases.get": Outcomes(ok=1)}
+    record("a", range(1, 3), result(1, "valid", **outcomes), result(2, "valid", **outcomes))
+    report = output_of("report a", 2)
+    assert f"no {noun} has succeeded in any run" in report
+    assert f"{failing}: 0 succeeded, 6 failed, 2 unknown" in report
+    record("b", range(3, 4), result(3, "valid", **{failing: Outcomes(ok=1)}))
+    output_of("report a b", 0)
+
+
 def test_damaged_line_is_an_error() -> None:
     record("a", range(1, 3), result(1, "invalid"), result(2))
     results = Path("a/campaign.jsonl")
@@ -116,3 +129,21 @@ def test_repeated_command_resumes_after_a_torn_write() -> None:
     assert json.loads(repeated)["digest"] == json.loads(second)["digest"]
     assert "resuming after 2 recorded runs" in output_of(f"{run} --folder {directory}", 0)
     assert "its --nodes is '1', not '3'" in output_of(f"{run} --folder {directory} --nodes 3", 2)
+
+
+@pytest.mark.costly
+def test_recorded_failure_does_not_outlast_its_fix() -> None:
+    Path("expected_state.py").write_text("FILE = 'fixed'")
+    Path("workload.py").write_text(
+        "import os, expected_state\n"
+        "is_fixed = os.path.exists(expected_state.FILE)\n"
+        "async def client(db, rng): await db.put('k', 'v')\n"
+        "async def check(db): assert is_fixed\n"
+    )
+    run = "run --nodes 1 --seconds 0.2 --faults none --workload workload.py --jobs 1 --shrink 0 --seeds 1..2"
+    output_of(f"{run} --fail-fast", 1)
+    Path("fixed").touch()  # like a new server behind a wrapper script, this changes no setting
+    assert "simulated-1-2-2" in output_of(f"{run} --fail-fast", 0)
+
+    Path("expected_state.py").write_text("FILE = 'another'")
+    assert "its digest of expected_state.py" in output_of(f"{run} --folder runs/simulated-1-2-2", 2)

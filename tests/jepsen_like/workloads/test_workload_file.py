@@ -185,4 +185,4 @@ def test_file_uses_its_neighbors_and_the_standard_library_deterministically(tmp_
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.outcomes["check"].ok == 1
     assert run_plan(plan)[1].history == record.history
-    assert neighbor_sources(str(file)) == {"shop/stock.py": "setups = 0"}
+    assert neighbor_sources(str(file)) == {"shop/stock.py": b"setups = 0"}
