@@ -256,8 +256,13 @@ class Cluster:
             self.start_one(name)
 
     def start_one(self, name: str) -> None:
-        """Start a stopped member."""
-        self.sim.start(name, self._program(name))
+        """Start a stopped member, as soon as no outage of its host prevents that."""
+        host = self.sim.host(name)
+        if host.may_start:
+            self.sim.start(name, self._program(name))
+        else:
+            self.sim.programs[name] = self._program(name)
+            host.is_restart_due = True
 
     def shut_down(self, name: str) -> None:
         """Begin the graceful shutdown of a member, as SIGTERM does. No effect before its program runs."""

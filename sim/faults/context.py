@@ -2,17 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol, TypeAlias, TypeVar
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
+from ..world.host import Outage
 from ..world.link import Link
 from ..world.overrides import Overrides
-from .hosts import Hosts
+from .hosts import Hosts, Links
 from .kind import Fault
 from .operator import Job
 
 Heal: TypeAlias = Callable[[], None]
 HostsT_co = TypeVar("HostsT_co", bound=Hosts, covariant=True)
+
+
+class Topology(NamedTuple):
+    """The hosts whose links a fault may affect."""
+
+    network: Links
+    nodes: Sequence[str]  # those that a partition separates
+    hosts: Sequence[str]  # also the clients
+
+    def outbound(self, group: Sequence[str]) -> list[Link]:
+        """Return the links from a group to the other nodes."""
+        return self.network.links(group, self.nodes_except(group))
+
+    def inbound(self, group: Sequence[str]) -> list[Link]:
+        """Return the links from the other nodes to a group."""
+        return self.network.links(self.nodes_except(group), group)
+
+    def around(self, group: Sequence[str]) -> list[Link]:
+        """Return the links between a group and the other nodes, in both directions."""
+        return self.outbound(group) + self.inbound(group)
+
+    def links_of(self, name: str) -> list[Link]:
+        """Return all links to and from a host, including those of clients."""
+        return self.network.links([name], self.hosts) + self.network.links(self.hosts, [name])
+
+    def between_nodes(self) -> list[Link]:
+        return self.network.links(self.nodes, self.nodes)
+
+    def between_hosts(self) -> list[Link]:
+        return self.network.links(self.hosts, self.hosts)
+
+    def nodes_except(self, group: Sequence[str]) -> list[str]:
+        return [name for name in self.nodes if name not in group]
+
+
+SelectLinks: TypeAlias = Callable[[Topology], list[Link]]
+LinkEffect: TypeAlias = Callable[[Link], Heal]
 
 
 class FaultContext(Protocol[HostsT_co]):
@@ -36,6 +74,15 @@ class FaultContext(Protocol[HostsT_co]):
     @property
     def overrides(self) -> Overrides:
         """The field overrides set by active faults."""
+
+    @property
+    def topology(self) -> Topology: ...
+
+    def add_link_rule(self, select: SelectLinks, effect: LinkEffect) -> Heal:
+        """Apply ``effect`` to the selected links. In a simulated test, it also applies to later hosts."""
+
+    def add_outage(self, name: str, outage: Outage) -> Heal | None:
+        """Put a host into a state. Return None if the fault does not apply."""
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
         """Arm a crash, pause or disk error at the host's ``count``-th operation of a kind (``Host.arm``).
@@ -72,5 +119,20 @@ def cut(links: list[Link]) -> Heal:
     def heal() -> None:
         for link in links:
             link.cut -= 1
+
+    return heal
+
+
+def cut_selected(context: FaultContext[Hosts], select: SelectLinks) -> Heal | None:
+    """Add a rule that cuts the selected links. Return its heal, or None if there are no such links."""
+    return context.add_link_rule(select, lambda link: cut([link])) if select(context.topology) else None
+
+
+def combine_heals(*heals: Heal) -> Heal:
+    """Return one function that calls all of these."""
+
+    def heal() -> None:
+        for part in heals:
+            part()
 
     return heal

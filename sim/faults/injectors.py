@@ -10,12 +10,21 @@ functions determines which faults a seed generates, and Hypothesis shrinks towar
 
 from __future__ import annotations
 
-from functools import partial
-
+from ..world.disk import CallFault
+from ..world.host import Outage
 from ..world.link import Link, MessageFault
 from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
-from .context import FaultContext, Heal, affected_hosts, cut, nodes_except
+from .context import (
+    FaultContext,
+    Heal,
+    SelectLinks,
+    Topology,
+    affected_hosts,
+    combine_heals,
+    cut_selected,
+    nodes_except,
+)
 from .hosts import Hosts
 from .kind import (
     INSTANT,
@@ -49,10 +58,7 @@ _MS = 1_000_000
 )  # fmt: skip
 def _partition(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Partition a group of members from the rest, in both directions. Clients reach all members."""
-    peers = nodes_except(context, targets)
-    network = context.sim.network
-    links = network.links(targets, peers) + network.links(peers, targets)
-    return cut(links) if links else None
+    return cut_selected(context, lambda topology: topology.around(targets))
 
 
 @fault_kind(
@@ -79,8 +85,7 @@ def _isolate_leader(context: FaultContext[Hosts], fault: Fault, targets: tuple[s
 )  # fmt: skip
 def _one_way(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from one member to another."""
-    links = context.sim.network.links(targets[:1], targets[1:])
-    return cut(links) if links else None
+    return cut_selected(context, lambda topology: topology.network.links(targets[:1], targets[1:]))
 
 
 @fault_kind(
@@ -89,8 +94,7 @@ def _one_way(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...
 )  # fmt: skip
 def _deaf(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from all members to the target."""
-    links = context.sim.network.links(nodes_except(context, targets), targets)
-    return cut(links) if links else None
+    return cut_selected(context, lambda topology: topology.inbound(targets))
 
 
 @fault_kind(
@@ -99,8 +103,7 @@ def _deaf(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 )  # fmt: skip
 def _mute(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from the target to all members."""
-    links = context.sim.network.links(targets, nodes_except(context, targets))
-    return cut(links) if links else None
+    return cut_selected(context, lambda topology: topology.outbound(targets))
 
 
 @fault_kind(
@@ -109,11 +112,14 @@ def _mute(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 )  # fmt: skip
 def _bridge(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Split the cluster into two halves that both reach the target."""
-    peers = nodes_except(context, targets)
-    half = len(peers) // 2
-    network = context.sim.network
-    links = network.links(peers[:half], peers[half:]) + network.links(peers[half:], peers[:half])
-    return cut(links) if links else None
+    peers = context.topology.nodes_except(targets)
+    first_half = peers[: len(peers) // 2]
+
+    def select(topology: Topology) -> list[Link]:
+        others = topology.nodes_except([*targets, *first_half])
+        return topology.network.links(first_half, others) + topology.network.links(others, first_half)
+
+    return cut_selected(context, select)
 
 
 @fault_kind(
@@ -130,7 +136,8 @@ def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
         own_majority = [nodes[(position + distance) % count] for distance in range(majority)]
         blocked_senders = [other for other in nodes if other not in own_majority]
         links += context.sim.network.links(blocked_senders, [name])
-    return cut(links) if links else None
+    # A later node is in no majority.
+    return cut_selected(context, lambda topology: links + topology.inbound(nodes))
 
 
 @fault_kind(
@@ -138,7 +145,7 @@ def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 )
 def _latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, to all links of the host, including client links."""
-    return _add_latency(_links_of(context, targets[0]), fault)
+    return _add_latency(context, lambda topology: topology.links_of(targets[0]), fault)
 
 
 @fault_kind(
@@ -147,34 +154,31 @@ def _latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...
 )  # fmt: skip
 def _wan_latency(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add latency, and half as much jitter, between members but not to clients."""
-    return _add_latency(context.sim.network.links(context.nodes, context.nodes), fault)
+    return _add_latency(context, Topology.between_nodes, fault)
 
 
 @fault_kind("loss", "loss", "one", Trait.REAL, unit="%", amounts=(1, 30), acts_on="network", symptom="loss")
 def _loss(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay segments on the host's links by TCP retransmission (200 ms, doubling)."""
-    return _set_on_links(context, _links_of(context, targets[0]), "loss", fault.amount / 100)
+    return _set_on_links(context, lambda topology: topology.links_of(targets[0]), "loss", fault.amount / 100)
 
 
 @fault_kind("bandwidth", "delay", "one", Trait.REAL, unit="kB/s", amounts=(10, 500), acts_on="network")
 def _bandwidth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Limit the bandwidth of the host's links."""
     rate = max(1, fault.amount) * 1000
-    return _set_on_links(context, _links_of(context, targets[0]), "bytes_per_second", rate)
+    return _set_on_links(context, lambda topology: topology.links_of(targets[0]), "bytes_per_second", rate)
 
 
 @fault_kind("clog", "clog", "one", Trait.REAL, acts_on="network")
 def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Hold traffic to the host, then deliver it in a burst."""
-    links = context.sim.network.links(affected_hosts(context), targets)
-    for link in links:
+
+    def clog(link: Link) -> Heal:
         link.clogged += 1
+        return link.release
 
-    def heal() -> None:
-        for link in links:
-            link.release()
-
-    return heal
+    return context.add_link_rule(lambda topology: topology.network.links(topology.hosts, targets), clog)
 
 
 @fault_kind(
@@ -246,15 +250,13 @@ def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str
     reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
     if reconnect is None or allow_snapshots is None:
         return None
-    return _combine_heals(reconnect, allow_snapshots)
+    return combine_heals(reconnect, allow_snapshots)
 
 
 @fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80), acts_on="network")
 def _tcp_split(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Split deliveries into two parts, 50 us apart."""
-    hosts = affected_hosts(context)
-    links = context.sim.network.links(hosts, hosts)
-    return _set_on_links(context, links, "split_rate", fault.amount / 100)
+    return _set_on_links(context, Topology.between_hosts, "split_rate", fault.amount / 100)
 
 
 @fault_kind("reset", "reset", "one", Trait.REAL | Trait.LOCAL, durations=INSTANT, acts_on="network")
@@ -278,15 +280,7 @@ def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 @fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL, acts_on="network")
 def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reject new connections."""
-    host = context.sim.host(targets[0])
-    if host.refuses:
-        return None
-    host.refuses = True
-
-    def heal() -> None:
-        host.refuses = False
-
-    return heal
+    return context.add_outage(targets[0], Outage.REFUSING)
 
 
 @fault_kind(
@@ -295,9 +289,7 @@ def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]
 )  # fmt: skip
 def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the process with SIGKILL. The page cache survives and the kernel closes the connections."""
-    name = targets[0]
-    was_running = context.sim.kill(name)
-    return partial(_restart, context, name) if was_running else None
+    return context.add_outage(targets[0], Outage.KILLED)
 
 
 @fault_kind(
@@ -306,9 +298,7 @@ def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 )  # fmt: skip
 def _power_cut(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power. Unsynced writes survive fully, not at all, as a torn prefix or as random sectors."""
-    name = targets[0]
-    has_crashed = context.sim.crash(name)
-    return partial(_restart, context, name) if has_crashed else None
+    return context.add_outage(targets[0], Outage.POWERED_OFF)
 
 
 @fault_kind(
@@ -317,17 +307,8 @@ def _power_cut(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 )  # fmt: skip
 def _power_cut_all(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power of all members simultaneously."""
-    down = []
-    for name in context.nodes:
-        has_crashed = context.sim.crash(name)
-        if has_crashed:
-            down.append(name)
-
-    def heal() -> None:
-        for name in down:
-            _restart(context, name)
-
-    return heal if down else None
+    heals = [context.add_outage(name, Outage.POWERED_OFF) for name in context.nodes]
+    return combine_heals(*filter(None, heals)) if any(heals) else None
 
 
 @fault_kind(
@@ -359,7 +340,7 @@ def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
         return None
     disk = context.sim.host(targets[0]).disk
     stop_tearing = context.overrides.put(disk, "torn", True, default=False)
-    return _combine_heals(stop_tearing, disarm_or_restart)
+    return combine_heals(stop_tearing, disarm_or_restart)
 
 
 @fault_kind(
@@ -401,11 +382,7 @@ def _crash_at_network(context: FaultContext[SimWorld], fault: Fault, targets: tu
 )  # fmt: skip
 def _pause(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Pause the process with SIGSTOP. The kernel continues to receive."""
-    name = targets[0]
-    if context.sim.host(name).paused or not context.sim.running(name):
-        return None
-    context.sim.pause(name)
-    return lambda: context.sim.resume(name)
+    return context.add_outage(targets[0], Outage.PAUSED)
 
 
 @fault_kind(
@@ -685,7 +662,7 @@ def _long_pause(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 @fault_kind("lost-keep-alives", "client", "client", Trait.ON_REQUEST, durations=(1000, 8000))
 def _lost_keep_alives(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic from a client to the members, but not the reverse."""
-    return cut(context.sim.network.links(targets, nodes_except(context, targets)))
+    return _mute(context, fault, targets)
 
 
 @fault_kind(
@@ -694,8 +671,8 @@ def _lost_keep_alives(context: FaultContext[SimWorld], fault: Fault, targets: tu
 )  # fmt: skip
 def _slow_watcher(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Throttle traffic to a client. At the end, break its connections so that it resumes its watches."""
-    links = context.sim.network.links(nodes_except(context, targets), targets)
-    unthrottle = _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
+    rate = max(1, fault.amount) * 1000
+    unthrottle = _set_on_links(context, lambda topology: topology.inbound(targets), "bytes_per_second", rate)
 
     def heal() -> None:
         unthrottle()
@@ -724,7 +701,7 @@ def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
         return None
     stop_hiding = context.overrides.put(disk, "hides_capacity", True, default=False)
     restore_capacity = context.overrides.put(disk, "capacity", capacity, default=None)
-    return _combine_heals(restore_capacity, stop_hiding, disarm_or_restart)
+    return combine_heals(restore_capacity, stop_hiding, disarm_or_restart)
 
 
 @fault_kind(
@@ -756,7 +733,7 @@ def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     if disarm_or_restart is None:
         return None
     host.errors_after[point] = fault.amount
-    return _combine_heals(host.errors_after.clear, disarm_or_restart)
+    return combine_heals(host.errors_after.clear, disarm_or_restart)
 
 
 @fault_kind("lying-disk", "lies", "one", Trait.DESTRUCTIVE)
@@ -822,7 +799,7 @@ def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tup
     reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
     if reconnect is None or stop_damage is None:
         return None
-    return _combine_heals(reconnect, stop_damage)
+    return combine_heals(reconnect, stop_damage)
 
 
 @fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, acts_on="campaign")
@@ -848,8 +825,7 @@ def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
 )
 def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Limit the bandwidth of each link between members, but not to clients."""
-    links = context.sim.network.links(context.nodes, context.nodes)
-    return _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
+    return _set_on_links(context, Topology.between_nodes, "bytes_per_second", max(1, fault.amount) * 1000)
 
 
 @fault_kind(
@@ -859,7 +835,7 @@ def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the copy of a backend in a defragmentation take time, on every member."""
     disks = [context.sim.host(name).disk for name in context.nodes]
-    return _combine_heals(
+    return combine_heals(
         *[context.overrides.put(disk, "copy_ns", fault.amount * _MS, default=0) for disk in disks]
     )
 
@@ -878,10 +854,7 @@ def _slow_backend(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 @fault_kind("mtu", "narrow", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="bytes", amounts=(500, 1400))
 def _mtu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Lose the larger packets between a member and its peers, as a wrong MTU does. Heartbeats still pass."""
-    peers = nodes_except(context, targets)
-    network = context.sim.network
-    links = network.links(targets, peers) + network.links(peers, targets)
-    return _set_on_links(context, links, "mtu", fault.amount)
+    return _set_on_links(context, lambda topology: topology.around(targets), "mtu", fault.amount)
 
 
 @fault_kind(
@@ -889,8 +862,7 @@ def _mtu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 )
 def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic between two hosts, in both directions."""
-    links = context.sim.network.links(targets, targets)
-    return cut(links) if links else None
+    return cut_selected(context, lambda topology: topology.network.links(targets, targets))
 
 
 @fault_kind(
@@ -900,7 +872,7 @@ def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 def _slow_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Delay what one host sends to another."""
     links = context.sim.network.links(targets[:1], targets[1:])
-    return _add_latency(links, fault) if links else None
+    return _add_latency(context, lambda _: links, fault) if links else None
 
 
 @fault_kind(
@@ -909,7 +881,7 @@ def _slow_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 )  # fmt: skip
 def _slow_sender(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay everything that the host sends. If this starts within a broadcast, only some copies are late."""
-    return _add_latency(context.sim.network.links(targets, affected_hosts(context)), fault)
+    return _add_latency(context, lambda topology: topology.network.links(targets, topology.hosts), fault)
 
 
 @fault_kind(
@@ -918,8 +890,7 @@ def _slow_sender(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
 )  # fmt: skip
 def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Like ``loss``, on all links. A datagram is dropped."""
-    hosts = affected_hosts(context)
-    return _set_on_links(context, context.sim.network.links(hosts, hosts), "loss", fault.amount / 100)
+    return _set_on_links(context, Topology.between_hosts, "loss", fault.amount / 100)
 
 
 @fault_kind(
@@ -1068,20 +1039,13 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 # -- helpers ----------------------------------------------------------------------------------------
 
 
-def _links_of(context: FaultContext[Hosts], name: str) -> list[Link]:
-    """Return all links to and from a host, including those of clients."""
-    hosts = affected_hosts(context)
-    network = context.sim.network
-    return network.links([name], hosts) + network.links(hosts, [name])
-
-
 def _change_dns(
     context: FaultContext[SimWorld], owner: object, field: str, value: object, default: object
 ) -> Heal:
     """Override a field of the name server or a host's record, for the lookups of all but the exempt hosts."""
     names = context.sim.network.names
     end_exemption = context.overrides.put(names, "exempt_callers", context.exempt_hosts, default=frozenset())
-    return _combine_heals(context.overrides.put(owner, field, value, default), end_exemption)
+    return combine_heals(context.overrides.put(owner, field, value, default), end_exemption)
 
 
 def _inject_into_next_message(
@@ -1100,51 +1064,40 @@ def _fail_next_file_call(context: FaultContext[SimWorld], name: str, fault: Faul
     if host.service_manager is None:  # a member
         return None
     armed = host.disk.call_faults
-    armed.append(fault.kind)
+    first = CallFault(fault.kind)
+    armed.append(first)
     if not fault.duration:
         return _nothing_to_heal
-    lasting_kind = NO_SPACE if fault.kind == SHORT_WRITE else fault.kind
-    armed += [lasting_kind] * (_FAILED_CALLS_MAX - 1)
+    lasting = CallFault(NO_SPACE if fault.kind == SHORT_WRITE else fault.kind)
+    armed += [lasting] * (_FAILED_CALLS_MAX - 1)
 
     def heal() -> None:
-        armed[:] = [kind for kind in armed if kind not in (fault.kind, lasting_kind)]
+        armed[:] = [other for other in armed if other not in (first, lasting)]
 
     return heal
 
 
-def _add_latency(links: list[Link], fault: Fault) -> Heal:
+def _add_latency(context: FaultContext[Hosts], select: SelectLinks, fault: Fault) -> Heal:
     """Delay the links by ``fault.amount`` ms. Add half as much jitter, unless the kind has ``ON_SEND``."""
     extra = fault.amount * _MS
     jitter = 0 if Trait.ON_SEND in REGISTERED[fault.kind].traits else extra // 2
-    for link in links:
+
+    def delay(link: Link) -> Heal:
         link.extra_latency += extra
         link.extra_jitter += jitter
 
-    def heal() -> None:
-        for link in links:
+        def heal() -> None:
             link.extra_latency -= extra
             link.extra_jitter -= jitter
 
-    return heal
+        return heal
+
+    return context.add_link_rule(select, delay)
 
 
-def _set_on_links(context: FaultContext[Hosts], links: list[Link], field: str, value: float) -> Heal:
+def _set_on_links(context: FaultContext[Hosts], select: SelectLinks, field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
-    return _combine_heals(*[context.overrides.put(link, field, value, default=0) for link in links])
-
-
-def _combine_heals(*heals: Heal) -> Heal:
-    """Return one function that calls all of these."""
-
-    def heal() -> None:
-        for part in heals:
-            part()
-
-    return heal
-
-
-def _restart(context: FaultContext[Hosts], name: str) -> None:
-    context.sim.restart(name)
+    return context.add_link_rule(select, lambda link: context.overrides.put(link, field, value, default=0))
 
 
 def _nothing_to_heal() -> None:

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from ..engine.engine import SECOND
+from ..world.link import Link
 from ..world.message_proxy import Proxy
-from .context import FaultContext, Heal, cut, nodes_except
+from .context import FaultContext, Heal, cut_selected, nodes_except
 from .hosts import Hosts
 
 _POLL_INTERVAL: Final = SECOND // 10  # polling interval for an isolated member
@@ -21,22 +22,20 @@ def install_proxies(
     Reset the open connections, so that the members reconnect through the proxies. Return a function that
     restores the field to ``default``, or None if the member has no peers.
     """
-    sim = context.sim
     peers = nodes_except(context, (name,))
-    heals: list[Heal] = []
-    for link in sim.network.links([name], peers) + sim.network.links(peers, [name]):
+    if not peers:
+        return None
+
+    def install(link: Link) -> Heal:
         proxy = link.proxy
         if not isinstance(proxy, Proxy):
             proxy = Proxy(link)
             link.proxy = proxy
-        heals.append(context.overrides.put(proxy, field, value, default))
+        return context.overrides.put(proxy, field, value, default)
+
+    heal = context.add_link_rule(lambda topology: topology.around([name]), install)
     _reset_connections(context, name, peers)
-
-    def heal() -> None:
-        for remove_override in heals:
-            remove_override()
-
-    return heal if heals else None
+    return heal
 
 
 def _reset_connections(context: FaultContext[Hosts], name: str, peers: list[str]) -> None:
@@ -58,10 +57,9 @@ def isolate_until_snapshot_needed(
     connections, so that TCP does not deliver the entries that it has missed.
     """
     peers = nodes_except(context, (name,))
-    links = context.sim.network.links([name], peers) + context.sim.network.links(peers, [name])
-    if not links:
+    restore_links = cut_selected(context, lambda topology: topology.around([name]))
+    if restore_links is None:
         return None
-    restore_links = cut(links)
     is_isolated = True
 
     def heal() -> None:

@@ -12,10 +12,10 @@ from typing import NamedTuple, TypeAlias
 from tercet.core.errors import Corruption
 
 from ..recording.timeline import FaultEvent, Timeline
-from ..world.host import DISK_FAILURES, Process
+from ..world.host import DISK_FAILURES, Outage, Process
 from ..world.overrides import Overrides
 from .catalog import KINDS, LEADER, Fault, Schedule, Trait, failpoint_of
-from .context import Heal
+from .context import Heal, LinkEffect, SelectLinks, Topology, affected_hosts, combine_heals
 from .fault_atlas import all_errors_are
 from .hosts import Hosts
 from .kind import grace_period
@@ -232,6 +232,30 @@ class Nemesis:
         existing = tuple(name for name in names if name is not None and name in self.sim.hosts)
         return existing if len(existing) == len(names) else None
 
+    @property
+    def topology(self) -> Topology:
+        return Topology(self.sim.network, self.nodes, affected_hosts(self))
+
+    def add_link_rule(self, select: SelectLinks, effect: LinkEffect) -> Heal:
+        return combine_heals(*map(effect, select(self.topology)))
+
+    def add_outage(self, name: str, outage: Outage) -> Heal | None:
+        """Put a host into a state, and return the function that ends it. Return None if nothing changes."""
+        host = self.sim.host(name)
+        if outage is Outage.REFUSING:
+            return None if host.refuses else self.overrides.put(host, "refuses", True, default=False)
+        if outage is Outage.PAUSED:
+            if host.paused or not self.sim.running(name):
+                return None
+            self.sim.pause(name)
+            return lambda: self.sim.resume(name)
+
+        def restart() -> None:
+            self.sim.restart(name)
+
+        has_stopped = self.sim.kill(name) if outage is Outage.KILLED else self.sim.crash(name)
+        return restart if has_stopped else None
+
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
         """Make the fault that is being injected fire at the ``count``-th ``operation`` of the host ``name``.
 
@@ -254,15 +278,19 @@ class Nemesis:
             if is_waiting:
                 del self._armed[key]
                 host.disarm(operation)
-            elif operation == "step":  # a fault at a task step is a pause; all others stop the program
-                self.sim.resume(name)
             else:
-                self.sim.restart(name)
+                self._end_fired_fault(event, name, operation)
             # After a disk error, the process may still be shutting down. It must then restart when it exits.
             if host.process is not None and host.process in self._processes_with_disk_errors:
                 host.process.restarts = True
 
         return heal
+
+    def _end_fired_fault(self, event: FaultEvent, name: str, operation: str) -> None:
+        if operation == "step":  # a fault at a task step is a pause; all others stop the program
+            self.sim.resume(name)
+        else:
+            self.sim.restart(name)
 
     def needs_snapshot(self, name: str) -> bool:
         return self._needs_snapshot is not None and self._needs_snapshot(name)

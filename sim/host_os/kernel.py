@@ -512,10 +512,10 @@ def _note_assumed_atomicity_of_task(kernel: Kernel, process: Process) -> None:
 def _take_armed_fault(process: Process, applicable: tuple[str, ...]) -> str | None:
     """Remove and return the first ``applicable`` kind of fault that is armed on the host's disk, if any."""
     armed_faults = machine_of(process).disk.call_faults
-    for kind in armed_faults:
-        if kind in applicable:
-            armed_faults.remove(kind)  # each fault affects one call
-            return kind
+    for fault in armed_faults:
+        if fault.kind in applicable:
+            armed_faults.remove(fault)  # each fault affects one call
+            return fault.kind
     return None
 
 

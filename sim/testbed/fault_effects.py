@@ -49,7 +49,7 @@ def effect_check(fault: Fault, cluster: Cluster, nemesis: TestbedNemesis) -> Cal
         return lambda: nemesis.fired.get(fault.kind, 0) > fired
     if kind.acts_on == "file call":
         call_faults = cluster.sim.hosts[fault.targets[0]].disk.call_faults
-        return lambda: fault.kind not in call_faults
+        return lambda: all(armed.kind != fault.kind for armed in call_faults)
     if kind.acts_on in ("message", "datagram"):
         [link] = cluster.sim.network.links(fault.targets[:1], fault.targets[1:])
         message_faults = link.message_faults

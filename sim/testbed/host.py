@@ -90,6 +90,7 @@ class Program(Generic[T]):
         self._has_crashed = False  # it stops with an error that a fault explains
         self._restart_ns = _RESTART_NS  # the delay before the next start
         self._restart_holds: set[object] = set()  # it does not restart while there are any
+        self._end_restart_delay: Callable[[], None] | None = None  # None before the first delay
 
     @property
     def pid(self) -> int | None:
@@ -140,7 +141,7 @@ class Program(Generic[T]):
         return self._result.unwrap()
 
     def _hold_restart(self) -> Callable[[], None]:
-        """Keep the program from restarting until the returned function is called, or the host restarts."""
+        """Keep the program from restarting until the returned function is called."""
         hold = object()
         self._restart_holds.add(hold)
 
@@ -186,6 +187,7 @@ class Program(Generic[T]):
         restarts_when_fault_ends = bool(self._restart_holds)
         if not restarts_at_next_boot and not restarts_when_fault_ends:
             release = self._hold_restart()
+            self._end_restart_delay = release
             self.host._sim.engine.after(self._restart_ns, lambda _: release())
 
     async def _run(self, process: Process) -> None:
@@ -460,17 +462,23 @@ class SimulatedHost:
     def kill_one(self, position: int) -> Callable[[], None] | None:
         """Internal: for the fault ``kill-process``, kill the process at ``position``, modulo their number.
 
-        Return the function that lets its program restart, or None if no process is running.
+        Return the function that lets its program restart, or None if no program runs or awaits a restart.
         """
         running = self._running_processes()
-        if not running:
-            return None
+        if not running:  # another fault has stopped them, and may end before this one
+            stopped = self._started_programs()
+            return stopped[position % len(stopped)]._hold_restart() if stopped else None
         process = running[position % len(running)]
         releases = [program._hold_restart() for program in self._programs if program._process is process]
         signals.send(process, signals.SIGKILL)
         if not releases:  # the process is a child, which only its parent can replace
             return lambda: None
         return releases[0]
+
+    def _started_programs(self) -> list[Program[Any]]:
+        """Return the programs that are running or will restart."""
+        started = [program for program in self._programs if program.starts and not program.exited]
+        return [program for program in started if program._process is not None or not program._is_stopped]
 
     def _running_processes(self) -> list[Process]:
         """Return the process of each running program, followed by its descendants."""
@@ -488,10 +496,10 @@ class SimulatedHost:
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
         """Internal: for ``terminate``, send SIGTERM to all programs, and SIGKILL after ``grace_ns``.
 
-        Return the function that lets them restart, or None if none is running.
+        Return the function that lets them restart, or None if none runs or awaits a restart.
         """
         running = [(program, program._process) for program in self._programs if program._process is not None]
-        releases = [program._hold_restart() for program, _ in running]
+        releases = [program._hold_restart() for program in self._started_programs()]
         for program, process in running:
             program._terminate(process, grace_ns)
 
@@ -499,13 +507,14 @@ class SimulatedHost:
             for release in releases:
                 release()
 
-        return release_all if running else None
+        return release_all if releases else None
 
     async def _boot(self, _: World) -> None:
         """Start each unfinished program whenever it is not running. Never returns."""
         # This runs at each start of the host, which ends all delays of restarts.
         for program in self._programs:
-            program._restart_holds.clear()
+            if program._end_restart_delay is not None:
+                program._end_restart_delay()
         while True:
             self._changed = trio.Event()
             self._programs = [program for program in self._programs if not program.exited]

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from ..cluster import IS_IN_MEMBER, Cluster, SimMember
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
+from ..faults.composition import ComposingNemesis
 from ..faults.kind import grace_period
 from ..faults.nemesis import OperatorInjector
 from ..faults.operator import Heal, Job, Operator
-from ..faults.sim_nemesis import SimNemesis
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
 from ..protocols.grpc import describe_call
@@ -55,7 +55,7 @@ class HostIo(NamedTuple):
     is_of_member: bool = False  # a member has made it, and not the program that embeds the member
 
 
-class TestbedNemesis(SimNemesis):
+class TestbedNemesis(ComposingNemesis):
     """Executes the schedules of a test. ``on_thread_error`` receives the errors of the programs' threads."""
 
     __test__ = False  # keeps pytest from collecting this class

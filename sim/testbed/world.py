@@ -319,6 +319,7 @@ class SimulatedWorld:
         if name not in self._nemesis.exempt_hosts:
             self._nemesis.nodes = (*self._nemesis.nodes, name)
         self._share_disk(name)
+        self._nemesis.apply_link_rules()
         self.hosts[name] = SimulatedHost(
             self._sim,
             name,
@@ -401,7 +402,7 @@ class SimulatedWorld:
     # -- faults -----------------------------------------------------------------------------------
 
     def cut(self, one: str | SimulatedHost, *others: str | SimulatedHost) -> FaultHandle:
-        """Cut the links in both directions between a host and ``others`` (default: all other hosts)."""
+        """Cut the links in both directions between a host and ``others`` (default: all, also later ones)."""
         if not others:
             return self.inflict("isolate", one)
         numbers = []
@@ -423,6 +424,9 @@ class SimulatedWorld:
 
     def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> FaultHandle:
         """Inject a fault now. ``tercet campaign run --faults '?'`` lists the kinds.
+
+        It lasts until it is healed, whatever other faults begin or end. A host runs only while no fault keeps
+        it down or paused. A network fault also applies to the hosts that are created meanwhile.
 
         If the fault waits for an operation that never comes, ``run`` raises ``ValueError``.
 

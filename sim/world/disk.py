@@ -92,6 +92,13 @@ class Mounted(Protocol):
         """Lose what is not durable, and describe each loss."""
 
 
+class CallFault:
+    """A fault that waits for a file call. Its identity distinguishes it from others of its kind."""
+
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
+
+
 class SimDisk:
     """The disk of one host. Faults are fields that may be set at any time.
 
@@ -116,7 +123,7 @@ class SimDisk:
         #: ``space`` ignores ``capacity``, as it would a user's disk quota, so a member gets no warning.
         self.hides_capacity = False
         #: The kinds of fault that each wait for the next file call of a program to which they apply.
-        self.call_faults: list[str] = []
+        self.call_faults: list[CallFault] = []
         self.lying = False
         self.misreads = 0  # number of upcoming file reads that return a flipped bit
         self.torn = False  # the next power cut tears the last write

@@ -45,6 +45,15 @@ class Lifecycle(Enum):
     POWER_CUT = auto()
 
 
+class Outage(Enum):
+    """A state in which a fault keeps a host."""
+
+    KILLED = auto()
+    POWERED_OFF = auto()
+    PAUSED = auto()
+    REFUSING = auto()
+
+
 class ProcessDied(BaseException):
     """Raised in a program whose process is dead. The program must not catch it."""
 
@@ -111,6 +120,8 @@ class Host:
         self.errors_after: dict[str, int] = {}  # by failpoint: which later disk operation fails, from 1
         self.in_service = True  # False: only the fault atlas may start the program
         self.refuses = False  # connection attempts are reset
+        self.outages: list[Outage] = []  # one for each active fault of a simulated test
+        self.is_restart_due = False  # the program starts as soon as no outage prevents that
         self.process: Process | None = None  # the latest main process: a member, or the service manager
         self.children: list[Process] = []  # the live processes of the service manager, oldest first
         self.service_manager: ServiceManager | None = None
@@ -136,6 +147,11 @@ class Host:
     def processes(self) -> list[Process]:
         """The latest main process, even if it is dead, and its live children."""
         return [] if self.process is None else [self.process, *self.children]
+
+    @property
+    def may_start(self) -> bool:
+        """Whether no outage keeps the host down or paused."""
+        return all(outage is Outage.REFUSING for outage in self.outages)
 
     def count(self, point: str) -> None:
         """Count a hit of a failpoint or coverage mark."""

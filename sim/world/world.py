@@ -29,7 +29,7 @@ from .clock import EPOCH_NS, HostClock, SimClock
 from .compute import SimCompute
 from .disk import SimDisk
 from .disk_port import DiskPort
-from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Lifecycle, Process
+from .host import CURRENT_PROCESS, DISK_FAILURES, Host, Lifecycle, Outage, Process
 from .journal import MODELS, Model
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
@@ -97,6 +97,8 @@ class SimWorld:
         self._on_mark: Callable[[str, str], None] | None = None
         #: Whether clients retry calls whose outcome is indeterminate.
         self.clients_retry = False
+        #: Whether the armed faults of a host remain armed when it is killed or loses power.
+        self.keeps_armed_faults = False
         self.harmful_calls = HarmfulCalls(self._end_and_restart)
         self.hosts: dict[str, SimMachine] = {}
         #: The wall time at virtual time 0, in ns, for the hosts that are created from now on.
@@ -244,6 +246,7 @@ class SimWorld:
         if has_program and self.running(name):
             raise RuntimeError(f"{name} is already running a program")
         self.programs[name] = program
+        host.is_restart_due = False
         host.up = True
         if self.on_lifecycle is not None:
             self.on_lifecycle(name, Lifecycle.START)
@@ -341,11 +344,42 @@ class SimWorld:
         return self._kill_processes(self.host(name), cuts_power=True, mode=mode)
 
     def restart(self, name: str) -> Process | None:
-        """Power on and restart the program. Return None if it is running or the host is out of service."""
+        """Power on and restart the program. Return None if it is running or the host is out of service.
+
+        During an outage, also return None, and restart the program when the last outage ends.
+        """
         host = self.host(name)
         if not host.in_service or (host.process is not None and host.process.alive):
             return None
+        if not host.may_start:
+            host.is_restart_due = True
+            return None
         return self.start(name, self.programs[name])
+
+    def add_outage(self, name: str, outage: Outage) -> Callable[[], None]:
+        """Keep a host in a state, whatever other outages begin or end. Return the function that ends this."""
+        host = self.host(name)
+        host.outages.append(outage)
+        if outage is Outage.REFUSING:
+            host.refuses = True
+        elif outage is Outage.PAUSED:
+            host.pause()
+        elif self._kill_processes(host, cuts_power=outage is Outage.POWERED_OFF):
+            host.is_restart_due = True
+        return partial(self._remove_outage, host, outage)
+
+    def _remove_outage(self, host: Host, outage: Outage) -> None:
+        host.outages.remove(outage)
+        if outage in host.outages:
+            return
+        if outage is Outage.REFUSING:
+            host.refuses = False
+        elif outage is Outage.PAUSED:
+            host.resume()
+        elif outage is Outage.POWERED_OFF and host.in_service:
+            host.up = True
+        if host.is_restart_due:
+            self.restart(host.name)
 
     def pause(self, name: str) -> None:
         """Pause the program, like SIGSTOP. The kernel keeps receiving."""
@@ -391,7 +425,8 @@ class SimWorld:
         else:
             host.disk.interrupt_writes()
         self._add_to_digest(_POWER_CUT if cuts_power else _KILLED, host)
-        host.disarm()
+        if not self.keeps_armed_faults:
+            host.disarm()
         host.clear_deferred()
         for process in processes:
             process.die()

@@ -106,8 +106,6 @@ def test_pause_is_excluded_and_rejected(name: str) -> None:
         world.host("app", trio.sleep_forever)
         with pytest.raises(ValueError, match="target"):
             world.inflict(name)
-        with world.inflict(name, "app"), pytest.raises(ValueError, match="active already"):
-            world.inflict(name, "app")
         with pytest.raises(ValueError, match="pause the sender"):
             world.play([Fault(0, name, 200, ("c1",), event="send", host="app", is_before=True)])
         world.play([Fault(0, name, 200, ("app",), event="send", host="app", is_before=True)])

@@ -151,7 +151,7 @@ def test_scheduled_fault_that_needs_standalone_members_fails_the_test() -> None:
 def test_test_is_not_blamed_for_a_host_that_the_schedule_has_stopped() -> None:
     async def test(world: SimulatedWorld) -> None:
         await trio.sleep(0.1)
-        world.crash("c1")
+        world.inflict("reset", "c1")
 
     world = SimulatedWorld(1, clients=1, schedule=(tercet.Fault(0, "power-cut", 500, ("c1",)),))
     world.run(test)
