@@ -115,6 +115,11 @@ class _RunOutcome(NamedTuple):
     changed_variable: str | None  # only with ``checks_variables``
     differing_variable: str | None  # only with ``expected_checksums``
 
+    @property
+    def has_test_failed(self) -> bool:
+        """Whether the run has finished with an error. An aborted run has no verdict."""
+        return self.result is not None and self.error is not None
+
 
 class _InheritedState(NamedTuple):
     """The state that a child passes to the fork server, from which all later children inherit it."""
@@ -415,11 +420,16 @@ class _NeedsOneCore(Exception):
     """The runs of workers cannot replace those of the search. The message gives the reason."""
 
 
+class Nondeterministic(AssertionError):
+    """A plan has failed in a worker, but has passed without workers. The worker's error is the cause."""
+
+
 class ParallelRunner(ForkingRunner):
     """Lets workers make the runs of a long search.
 
     Only a passing run of a worker counts. Any other is repeated as if there were no workers, so that errors
-    keep their types and frames, and the test's variables get their changes.
+    keep their types and frames, and the test's variables get their changes. If a failure does not repeat, the
+    search ends with ``Nondeterministic``.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -502,7 +512,9 @@ class ParallelRunner(ForkingRunner):
             return super()._run(plan, trace=None, records_calls=False)
         if (baseline := self._unconfirmed_baseline) is not None:
             # A worker may have another hash seed, and lacks the effects of earlier tests.
-            outcome, _ = self._await_worker(workers, baseline.plan, [plan, *later_plans])
+            outcome, response = self._await_worker(workers, baseline.plan, [plan, *later_plans])
+            if outcome.differing_variable is None:
+                self._raise_failure_of_worker(workers, outcome, response)
             if outcome.error is not None or outcome.result is None or not outcome.result.repeats(baseline):
                 raise _NeedsOneCore("the first run differs in another process; try PYTHONHASHSEED=0")
             if outcome.differing_variable is not None:
@@ -518,9 +530,26 @@ class ParallelRunner(ForkingRunner):
                 raise error
             result = super()._run(plan, trace=None, records_calls=False)
             if result.error is None:
+                self._raise_failure_of_worker(workers, outcome, response)
                 self._stop_workers(f"only a worker has raised {error!r} with --tercet-replay '{plan}'")
+            elif outcome.changed_variable is not None:
+                self._stop_workers(f"a run changes {outcome.changed_variable}")
         del workers.responses[plan]
         return result
+
+    def _raise_failure_of_worker(self, workers: Workers, outcome: _RunOutcome, response: Response) -> None:
+        """Raise ``Nondeterministic`` if the test has failed in a worker's run of a plan that passes here."""
+        # During shrinking, the test fails anyway, with an error that the user can replay.
+        if not outcome.has_test_failed or self.progress.phase == "shrinking":
+            return
+        failure = self._unpack_outcome(outcome, response, trace=None)
+        self.show_output(failure)
+        raise Nondeterministic(
+            f"the test is nondeterministic: a run has failed with {failure.error!r} in a worker, but the same"
+            " plan passes without workers.\nIt may depend on the order of a set, on an earlier test, or on"
+            " something outside the simulation.\nThe worker's run:"
+            f" --tercet-replay '{failure.plan}' --tercet-hash-seed {workers.servers[0].hash_seed}"
+        ) from failure.error
 
     def _await_worker(
         self, workers: Workers, plan: TestPlan, later_plans: list[TestPlan]
@@ -530,7 +559,7 @@ class ParallelRunner(ForkingRunner):
         if not response.pickled_value:
             raise _NeedsOneCore("a worker has died during a run")
         outcome: _RunOutcome = pickle.loads(response.pickled_value)
-        if outcome.changed_variable is not None:
+        if outcome.changed_variable is not None and not outcome.has_test_failed:
             raise _NeedsOneCore(f"a run changes {outcome.changed_variable}")
         return outcome, response
 

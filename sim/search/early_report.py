@@ -6,7 +6,10 @@ exception. So the lines bypass pytest's capture, like the progress line.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 
 from tercet.net.common.exception_groups import only_leaf
 
@@ -14,6 +17,21 @@ from .failure_report import error_headline, format_fault_count
 from .plan import TestPlan
 from .progress_line import ProgressLine
 from .runs import SimulationResult
+
+
+@contextmanager
+def sigterm_as_interrupt() -> Iterator[None]:
+    """Let SIGTERM, with which CI ends a job, raise ``KeyboardInterrupt``, unless it has a handler."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGTERM) is signal.default_int_handler:  # a fixture may have set its own
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 class EarlyReport:

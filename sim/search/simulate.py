@@ -44,7 +44,7 @@ from ..testbed.world import PROGRAM_KINDS
 from .budget import Shard, TimeIsUp
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
-from .early_report import EarlyReport
+from .early_report import EarlyReport, sigterm_as_interrupt
 from .failure_report import events_of, format_explanation, format_failure, format_failure_list
 from .last_failure import LastFailure
 from .plan import FileSystem, TestPlan, read_plan
@@ -411,8 +411,9 @@ class DecoratedTest:
             self._apply_time_limit(runner)
             summary = self.summary or self.create_summary()
             try:
-                _run_set_up(runner)
-                self._search_and_report(runner, settings, summary, arguments)
+                with sigterm_as_interrupt():
+                    _run_set_up(runner)
+                    self._search_and_report(runner, settings, summary, arguments)
             except KeyboardInterrupt:
                 headline = f"{self.name} was interrupted {runner.progress.run_status}".rstrip()
                 runner.progress.print(f"{headline}\nThe search covered: {summary}")

@@ -96,7 +96,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         metavar="N",
         type=positive_count,
         default=1,
-        help="split each simulated test into N tests, which -n distributes and -k shard2of4 selects",
+        help="split each simulated test into N tests for several machines; -k shard2of4 selects one",
     )
     # The descriptor of the connection and the directory, with a colon between them; see ``ForkServer``.
     group.addoption("--tercet-fork-server", help=argparse.SUPPRESS)

@@ -110,8 +110,9 @@ async def test_serial_baseline(world):
     await trio.sleep(is_worker())
 
 @with_seeds
-async def test_serial_error(world):
-    assert not (is_worker() and world._sim.seed == 2)
+@pytest.mark.parametrize("seed", [0, 2])
+async def test_error_in_worker(world, seed):
+    assert not (is_worker() and world._sim.seed == seed)
 
 def test_differing_earlier_test():
     LIMITS["seed"] = 3
@@ -200,10 +201,19 @@ def test_runs_and_shrunk_failure_do_not_depend_on_the_workers(tmp_path: Path) ->
 @pytest.mark.costly
 def test_search_is_serial_if_it_is_short_or_workers_could_change_its_effects(tmp_path: Path) -> None:
     session = run_session(tmp_path, "-k", "test_short or test_serial")
-    assert "6 passed" in session.output
+    assert "5 passed" in session.output
     assert not re.search("short|fixture", session.phases)
-    for reason in ("a run changes test_a.SEEN", "the fixture port", "the first run differs", "only a worker"):
+    for reason in ("a run changes test_a.SEEN", "the fixture port", "the first run differs"):
         assert f"on one core: {reason}" in session.output
+
+
+@pytest.mark.costly
+def test_run_that_fails_only_in_a_worker_fails_the_test(tmp_path: Path) -> None:
+    output = run_session(tmp_path, "-k", "test_error_in_worker").output
+    assert "2 failed" in output
+    assert "the test is nondeterministic" in output
+    for seed in (0, 2):
+        assert f"The worker's run: --tercet-replay '{seed}" in output
 
 
 @pytest.mark.costly
@@ -253,22 +263,23 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("victim", ["pytest", "runs", nightly("servers")])
+@pytest.mark.parametrize("victim", ["SIGINT", "SIGTERM", "runs", nightly("servers")])
 def test_interrupt_or_dead_worker_leaves_no_process_and_loses_no_failure(tmp_path: Path, victim: str) -> None:
     os.mkfifo(tmp_path / "ready")
     with open(os.open(tmp_path / "ready", os.O_RDWR)) as pipe:
         process = start(tmp_path, "-k", "test_blocked")
         # Both workers are blocked, and one of them has finished the failing seed before.
         pids = [int(pid) for line in islice(pipe, 2) for pid in line.split()]
-    if victim == "pytest":
-        process.send_signal(signal.SIGINT)
+    is_interrupted = victim.startswith("SIG")
+    if is_interrupted:
+        process.send_signal(signal.Signals[victim])
     else:
         for pid in pids[::2] if victim == "runs" else pids[1:2]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     output, _ = process.communicate()
     assert re.search(r"--tercet-replay '2\b", output), output
-    assert ("A worker has found a failure" if victim == "pytest" else "on one core: a worker has") in output
+    assert ("A worker has found a failure" if is_interrupted else "on one core: a worker has") in output
     assert not any(map(is_running, pids))
 
 
