@@ -36,7 +36,7 @@ from .fault_points import (
 )
 from .plan import TestPlan, sorted_by_time
 from .point_coverage import Outcome, PointCoverage
-from .request_faults import plan_late_at_takeover
+from .request_faults import one_of_each_kind, plan_late_at_takeover
 from .runs import EXPECTED_PLANS_MAX, ExpectPlans, SimulationResult
 from .stages import Stage, is_power_cut
 
@@ -54,6 +54,8 @@ _SINGLE_CRASH_SHARE: Final = 0.7
 #: The share of the budget for crashes that is reserved for failing file calls, if the test makes any.
 _FAILED_CALL_SHARE: Final = 0.25
 _REQUIRED_CALLS_PER_SEED: Final = 0.3  # failing calls at different lines, in a search with fixed seeds
+#: A search with at least this many fixed seeds tries each kind of fault at a request.
+_SEEDS_FOR_EACH_KIND: Final = 10
 #: If there is time, a program with files is killed at each point this many more times, with other seeds.
 _KILL_REPEATS: Final = 2
 #: With the default budget, this many attempts are made however slow the runs are: at requests, with each
@@ -308,6 +310,7 @@ class PointSearch:
             for attempt in pool.at_requests[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
             if self._is_required("requests", attempt)
         ]
+        self._one_of_each_kind = one_of_each_kind(pool.at_requests)
         self._lengths = lengths
         self._shard = shard
         self._coverage = coverage
@@ -369,6 +372,12 @@ class PointSearch:
                 required=self._required_attempts(),
             )
             yield from (result for _, result in first_runs)
+            if not shares_budget and budget.runs_max >= _SEEDS_FOR_EACH_KIND:
+                # By rank alone, the kills and lost replies at a few writes would use up the allowance.
+                varied_runs = attempts.run_while_allowed(
+                    self._one_of_each_kind, request_allowance, required=len(self._one_of_each_kind)
+                )
+                yield from (result for _, result in varied_runs)
             if has_early_turn:
                 yield try_random_runs(budget.spent + split.random_runs * _EARLY_RANDOM_SHARE)
             # A shorter search needs its runs for faults.

@@ -185,6 +185,24 @@ def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterato
             yield _Occurrence(point, _RANK_OF_FURTHER_OCCURRENCE)
 
 
+def one_of_each_kind(attempts: Sequence[Attempt]) -> list[Attempt]:
+    """Return the best attempt with each kind of fault at a request, and with each kind at an await.
+
+    The writes of tasks take precedence, because a task may lose its key or job while it writes.
+    """
+    best: dict[tuple[str, bool], Attempt] = {}
+    for attempt in sorted(attempts, key=lambda attempt: (not _is_at_task_write(attempt), attempt.priority)):
+        is_at_await = attempt.points[0].io.event == "await"
+        best.setdefault((attempt.name, is_at_await), attempt)
+    return list(best.values())
+
+
+def _is_at_task_write(attempt: Attempt) -> bool:
+    point = attempt.points[0]
+    is_write = point.request is not None and point.request.effect is Effect.CHANGE
+    return is_write and point.io.sender is not None and point.io.sender.is_task
+
+
 def plan_late_at_takeover(attempt: Attempt, run: SimulationResult) -> Attempt | None:
     """Return an attempt whose late write arrives right after the successor's first equal one, or None.
 

@@ -10,6 +10,8 @@ from zlib import crc32
 import trio
 from msgspec.structs import replace
 
+from tercet.net.common.task_events import CURRENT_TASK
+
 from ..cluster import IS_IN_MEMBER, Cluster, SimMember
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
@@ -36,6 +38,7 @@ class Sender(NamedTuple):
     program: str  # the name of the function or command that the test has started
     call_stack: int  # see ``call_stack``
     place: str  # see ``describe_call_site``
+    is_task: bool  # it belongs to a task of ``spread`` or ``work``
 
 
 class HostIo(NamedTuple):
@@ -208,7 +211,7 @@ class TestbedNemesis(ComposingNemesis):
             return
         host = caller.host.name
         place = f" in {', called from '.join(map(str, reversed(lines)))}"
-        sender = Sender(caller.name.partition("#")[0], crc32(place.encode()), place)
+        sender = Sender(caller.name.partition("#")[0], crc32(place.encode()), place, is_task=True)
         self._record_io(HostIo(self.timeline.now(), host, "await", host, is_datagram=False, sender=sender))
         for fault in self._take_due(host, "await", peer=""):
             self._fire(fault, f"a task of {host} begins to wait{place}")
@@ -266,7 +269,7 @@ class TestbedNemesis(ComposingNemesis):
         program = "" if process is None else process.name.partition("#")[0]
         key = (program, call_stack())
         if key not in self._senders:
-            self._senders[key] = Sender(*key, describe_call_site())
+            self._senders[key] = Sender(*key, describe_call_site(), is_task=bool(CURRENT_TASK.get()))
         return self._senders[key]
 
     def _fire_before_send(self, fault: Fault, peer: str) -> None:

@@ -113,3 +113,46 @@ def test_asyncio_node_stops_without_repeating_work(tmp_path: Path) -> None:
     save(files, tmp_path)
     output = run_pytest(tmp_path, "test_stop.py")
     assert "1 passed" in output, output
+
+
+FINISHED_ONCE = """
+import tercet
+import trio
+from cluster import ENDPOINTS, start_nodes
+from jobs import Jobs, serve
+
+
+@tercet.simulate(seeds=10)
+async def test_each_job_is_finished_once(world):
+    await start_nodes(world, serve)
+    async with tercet.connect(ENDPOINTS, timeout=600) as db:
+        for _ in range(3):
+            await db.call(Jobs.add, "cat")
+        await trio.sleep(3)
+        await world.wait_until_healed()
+        await trio.sleep(3)
+        assert all(job.finishes <= 1 for job in (await db.call(Jobs.read)).values()), "finished twice"
+"""
+WITHOUT_HELD = """\
+--- jobs.py
+     picture: str | None = None
++    finishes: int = 0
+--- jobs.py
+-        del self.pending[number]
++        self.jobs[number].finishes += 1
++        if number in self.pending:
++            del self.pending[number]
+--- jobs.py
+-    await db.call(Jobs.finish, number, f"{subject} by {name}", held=held)
++    await db.call(Jobs.finish, number, f"{subject} by {name}")
+"""
+
+
+@pytest.mark.costly
+def test_ten_seeds_expose_a_missing_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in PYTEST_SETTINGS.items():
+        monkeypatch.setenv(name, value)
+    files = files_after(CHAPTERS[:5]) | {"test_once.py": FINISHED_ONCE}
+    apply_patch(WITHOUT_HELD, files)
+    save(files, tmp_path)
+    run_until_error(Command("pytest -q test_once.py", ["AssertionError: finished twice"]), tmp_path)

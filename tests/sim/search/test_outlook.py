@@ -10,8 +10,11 @@ from msgspec.structs import replace
 
 import tercet
 from tercet.sim.faults.catalog import Environment, parse_kinds
+from tercet.sim.search.baselines import BaselinePool
 from tercet.sim.search.budget import Shard
+from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.point_coverage import PointCoverage
 from tercet.sim.search.progress_line import Outlook
 from tercet.sim.search.runs import RunPlan, SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
@@ -90,3 +93,12 @@ def test_writes_are_covered_once_each_has_had_its_kill(baseline: SimulationResul
     plans = [plan for plan, outlook in runs if not outlook.has_covered_writes]
     assert len(plans) < len(runs)
     assert len({plan.schedule for plan in plans}) >= runs[0][1].main_faults == 4
+
+
+def test_ten_seeds_try_each_kind_of_fault_at_a_request(baseline: SimulationResult) -> None:
+    pool = BaselinePool(ALL_KINDS, choose_fault_lengths(baseline, None), PointCoverage())
+    pool.add(baseline, Shard())
+    schedules = [set(plan.schedule) for plan, _ in list_runs(baseline, Shard(), seeds=10)]
+    tried = {attempt.name for attempt in pool.at_requests if set(attempt.faults) in schedules}
+    assert tried == {attempt.name for attempt in pool.at_requests}
+    assert len(tried) >= 8
