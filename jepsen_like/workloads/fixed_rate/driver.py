@@ -20,6 +20,7 @@ from tercet.net.client.connect import connect
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.state_machines import EVENTS
+from tercet.net.embed.in_process import StreamingCall, UnaryCall
 from tercet.sim.faults.operator import LOGIN
 
 from ..features.base import OpenClient
@@ -185,6 +186,13 @@ class _RequestCounter:
         """Return the number of RPCs that have succeeded since the previous call."""
         if channel := self._client.current_connection:  # a dial may have succeeded after its caller has left
             self._observe(channel)
-        successes = sum(call.ended and call.error is None for call in self._calls)
+        successes = sum(map(_has_succeeded, self._calls))
         self._calls = [call for call in self._calls if not call.ended]
         return successes
+
+
+def _has_succeeded(call: Call) -> bool:
+    """Return whether an RPC has ended with a successful response of its own."""
+    # A request to a silent member ends with the response to its hedge, which is counted as another RPC.
+    is_in_process = isinstance(call, UnaryCall | StreamingCall)
+    return call.ended and call.error is None and (call.has_data or is_in_process)

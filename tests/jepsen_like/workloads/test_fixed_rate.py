@@ -35,6 +35,16 @@ def test_load_recovers_from_the_backlog_of_an_outage(kind: str) -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_each_response_counts_once_although_a_silent_member_causes_hedges(is_embedded: bool) -> None:
+    silent = "n2" if is_embedded else "n1"  # an embedded client has no hedges, and stops with n1
+    plan = plan_of("queries", is_embedded=is_embedded, schedule=f"power-cut@1000+4000:{silent}")
+    samples = valid_samples(plan)
+    offered = sum(sample.offered for sample in samples)
+    assert sum(sample.requests for sample in samples) == pytest.approx(offered, abs=10)
+
+
+@pytest.mark.costly
 def test_polls_of_a_subscription_do_not_count_as_the_cost_of_operations() -> None:
     period = last_period(valid_samples(plan_of("events", seconds=0.1)))
     offered = sum(sample.offered for sample in period)
