@@ -16,6 +16,7 @@ from ..world.host import DISK_FAILURES, Outage
 from ..world.link import Link
 from ..world.overrides import Overrides
 from .context import Heal, LinkEffect, SelectLinks, Topology
+from .kind import Fault
 from .nemesis import OperatorInjector
 from .sim_nemesis import SimNemesis
 
@@ -67,7 +68,39 @@ class ComposingNemesis(SimNemesis):
         self.sim.keeps_armed_faults = True
         self._link_rules: dict[Heal, _LinkRule] = {}
         self._heals_of_fired_faults: dict[int, Heal] = {}  # by the ``id`` of an armed fault's event
+        self._own_faults: set[int] = set()  # the numbers of those that the test has injected itself
+        self._is_injecting_own_fault = False
         cluster.on_registered.append(lambda _: self.apply_link_rules())
+
+    def begin_own(self, fault: Fault) -> int | None:
+        """Like ``begin``, for a fault that the test injects and heals itself."""
+        self._is_injecting_own_fault = True
+        try:
+            number = self.begin_without_exemptions(fault)
+        finally:
+            self._is_injecting_own_fault = False
+        if number is not None:
+            self._own_faults.add(number)
+        return number
+
+    def arm(self, name: str, operation: str, count: int) -> Heal | None:
+        """Also let a fault of the test replace a scheduled one that waits for the same operation."""
+        waiting = self._armed.get((name, operation))
+        if self._is_injecting_own_fault and waiting is not None:
+            if (number := self._number_if_scheduled(waiting)) is not None:
+                self.end(number)
+        return super().arm(name, operation, count)
+
+    def _end_soon(self, event: FaultEvent) -> None:
+        if self._number_if_scheduled(event) is not None:
+            super()._end_soon(event)
+
+    def _number_if_scheduled(self, event: FaultEvent) -> int | None:
+        """Return the number of an active fault, or None if it is the test's own."""
+        for number, active in self._active.items():
+            if active.event is event and number not in self._own_faults:
+                return number
+        return None
 
     def add_outage(self, name: str, outage: Outage) -> Heal:
         """Keep a host in a state, even if another fault has already put it there."""
@@ -102,10 +135,12 @@ class ComposingNemesis(SimNemesis):
         if event is not None and operation not in DISK_FAILURES:
             outage = Outage.PAUSED if operation == "step" else Outage.POWERED_OFF
             self._heals_of_fired_faults[id(event)] = self.add_outage(name, outage)
+        elif event is not None and name in self._cluster.names:  # an embedding program restarts by itself
+            self._heals_of_fired_faults[id(event)] = self.add_outage(name, Outage.FAILED)
         super()._on_armed_fault_fired(name, operation)
 
     def _end_fired_fault(self, event: FaultEvent, name: str, operation: str) -> None:
-        if operation not in DISK_FAILURES:
+        if id(event) in self._heals_of_fired_faults:
             self._heals_of_fired_faults.pop(id(event))()
         if operation != "step":
             self.sim.restart(name)

@@ -47,13 +47,8 @@ def effect_check(fault: Fault, cluster: Cluster, nemesis: TestbedNemesis) -> Cal
     if Trait.ARMED in kind.traits:
         fired = nemesis.fired.get(fault.kind, 0)
         return lambda: nemesis.fired.get(fault.kind, 0) > fired
-    if kind.acts_on == "file call":
-        call_faults = cluster.sim.hosts[fault.targets[0]].disk.call_faults
-        return lambda: all(armed.kind != fault.kind for armed in call_faults)
-    if kind.acts_on in ("message", "datagram"):
-        [link] = cluster.sim.network.links(fault.targets[:1], fault.targets[1:])
-        message_faults = link.message_faults
-        return lambda: not message_faults
+    if kind.acts_on in ("file call", "message", "datagram"):
+        return nemesis.queued_faults[-1].has_fired
     # The cluster may reject the operator's change.
     if kind.acts_on == "membership" and set(fault.targets) <= set(cluster.names):
         names = cluster.names

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import trio
@@ -58,6 +58,22 @@ class HostIo(NamedTuple):
     is_of_member: bool = False  # a member has made it, and not the program that embeds the member
 
 
+class QueuedFault:
+    """A fault of the test that has just joined the queue of a link or a disk, to wait for an operation."""
+
+    def __init__(self, number: int, queue: list[Any]) -> None:
+        self.number = number
+        self.queue = queue
+        self.entry = queue[-1]
+        self.is_discarded = False
+
+    def is_waiting(self) -> bool:
+        return any(entry is self.entry for entry in self.queue)
+
+    def has_fired(self) -> bool:
+        return not self.is_waiting() and not self.is_discarded
+
+
 class TestbedNemesis(ComposingNemesis):
     """Executes the schedules of a test. ``on_thread_error`` receives the errors of the programs' threads."""
 
@@ -84,6 +100,8 @@ class TestbedNemesis(ComposingNemesis):
         self.unsupported: list[Fault] = []
         #: Whether a scheduled fault has been due, so that the test cannot know the state of its hosts.
         self.has_played = False
+        #: The test's own faults at a message or a file call, in order of injection.
+        self.queued_faults: list[QueuedFault] = []
         self.kernel.on_file_io = self._on_file_io
         self.kernel.fired_faults = self.fired
         self._is_recording = False
@@ -102,6 +120,19 @@ class TestbedNemesis(ComposingNemesis):
                 self._extend_fault_phase(fault, now + fault.at * _MS)
         super().play(schedule)
 
+    def begin_own(self, fault: Fault) -> int | None:
+        """Also add the fault to ``queued_faults`` if it waits for a message or a file call."""
+        number = super().begin_own(fault)
+        if number is None:
+            return None
+        acts_on = KINDS[fault.kind].acts_on
+        if acts_on == "file call":
+            self.queued_faults.append(QueuedFault(number, self.sim.hosts[fault.targets[0]].disk.call_faults))
+        elif acts_on in ("message", "datagram"):
+            [link] = self.sim.network.links(fault.targets[:1], fault.targets[1:])
+            self.queued_faults.append(QueuedFault(number, link.message_faults))
+        return number
+
     async def wait_until_healed(self) -> None:
         """Wait for the end of the faults that have started or have a start time, and discard the others.
 
@@ -116,18 +147,27 @@ class TestbedNemesis(ComposingNemesis):
         while self.sim.engine.now <= self._fault_phase_end_ns:
             await self.sim.sleep((self._fault_phase_end_ns - self.sim.engine.now + 1) / SECOND)
         self._discard_triggers()
-        # Discard the faults that still wait for a message or a file call. ``effect_check`` has the old lists.
+        self._discard_queued_faults()
         links = self.sim.network.links(self.sim.hosts, self.sim.hosts)
-        for link in links:
-            link.message_faults = []
-        for host in self.sim.hosts.values():
-            host.disk.call_faults = []
         # TCP backs off: after a partition of 90 s, a connection stays silent for another 12 s, and in the
         # worst case for 120 s. A test that waits for a recovery should not have to know that.
         retransmissions = (link.retransmits_until for link in links if not link.dead)
         remaining_ns = max(retransmissions, default=0) - self.sim.engine.now
         if remaining_ns > 0:
             await self.sim.sleep(remaining_ns / SECOND)
+
+    def _discard_queued_faults(self) -> None:
+        """Discard the faults that wait for a message or a file call, except the test's own active ones."""
+        own_faults = [fault for fault in self.queued_faults if fault.is_waiting()]
+        for link in self.sim.network.links(self.sim.hosts, self.sim.hosts):
+            link.message_faults.clear()
+        for host in self.sim.hosts.values():
+            host.disk.call_faults.clear()
+        for fault in own_faults:
+            if fault.number in self._active:
+                fault.queue.append(fault.entry)
+            else:
+                fault.is_discarded = True
 
     def _discard_triggers(self) -> None:
         if self.waited_at is None:

@@ -485,7 +485,7 @@ class SimulatedWorld:
         if problem := target_problem(fault):
             raise ValueError(_no_effect(fault, problem))
         obstacle = "there is no leader" if LEADER in names else obstacle_to(fault, self._cluster)
-        number = None if obstacle else self._nemesis.begin_without_exemptions(fault)
+        number = None if obstacle else self._nemesis.begin_own(fault)
         if number is not None:
             self._inflicted.append((fault, effect_check(fault, self._cluster, self._nemesis)))
             return [number]

@@ -50,6 +50,7 @@ class Outage(Enum):
 
     KILLED = auto()
     POWERED_OFF = auto()
+    FAILED = auto()  # the program exits by itself, and does not restart
     PAUSED = auto()
     REFUSING = auto()
 

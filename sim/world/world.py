@@ -364,7 +364,7 @@ class SimWorld:
             host.refuses = True
         elif outage is Outage.PAUSED:
             host.pause()
-        elif self._kill_processes(host, cuts_power=outage is Outage.POWERED_OFF):
+        elif outage is Outage.FAILED or self._kill_processes(host, cuts_power=outage is Outage.POWERED_OFF):
             host.is_restart_due = True
         return partial(self._remove_outage, host, outage)
 

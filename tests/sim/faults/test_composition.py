@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+import time
+from contextlib import suppress
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -9,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet import Fault, SimulatedWorld
+from tercet import Fault, SimulatedWorld, TercetError, connect
 from tercet.sim.faults.catalog import KINDS, Trait
 from tercet.sim.testbed.fault_handle import FaultHandle
 from tercet.sim.testbed.world import WorldControl
@@ -156,3 +159,81 @@ def test_failing_call_outlasts_a_scheduled_one() -> None:
         await world.host("c1").run(write)
 
     SimulatedWorld(1, clients=1, schedule=(Fault(0, "io-error", 500, ("c1",)),)).run(test)
+
+
+def test_failing_call_outlasts_wait_until_healed() -> None:
+    def write() -> None:
+        with pytest.raises(OSError, match="Input/output"):
+            Path("file").write_text("text")
+        Path("file").write_text("text")  # the scheduled fault has been discarded
+
+    async def test(world: SimulatedWorld) -> None:
+        with world.inflict("io-error", "c1"):
+            await world.wait_until_healed()
+            await world.host("c1").run(write)
+
+    SimulatedWorld(1, clients=1, schedule=(Fault(10, "io-error", 0, ("c1",)),)).run(test)
+
+
+def test_message_fault_outlasts_wait_until_healed() -> None:
+    def send() -> None:
+        time.sleep(0.1)
+        with socket.socket(type=socket.SOCK_DGRAM) as sender:
+            for message in (b"first", b"second"):
+                sender.sendto(message, ("c2", 9000))
+                time.sleep(0.1)
+
+    def receive() -> bytes:
+        with socket.socket(type=socket.SOCK_DGRAM) as receiver:
+            receiver.bind(("", 9000))
+            return receiver.recv(10)
+
+    async def test(world: SimulatedWorld) -> None:
+        with world.inflict("drop-message", "c1", "c2"):
+            await world.wait_until_healed()
+            world.host("c1", send)
+            assert await world.host("c2").run(receive) == b"second"
+
+    SimulatedWorld(1, clients=2, schedule=(Fault(10, "drop-message", 0, ("c1", "c2")),)).run(test)
+
+
+def test_armed_fault_replaces_a_scheduled_one_that_still_waits() -> None:
+    async def test(world: SimulatedWorld) -> None:
+        steps = await start(world)
+        with world.inflict("pause-at-step", "c1", amount=1):
+            await trio.sleep(1)
+            assert "stopped" in await effects(world, steps)
+        assert not await effects(world, steps)
+
+    SimulatedWorld(1, clients=1, schedule=(Fault(0, "pause-at-step", 500, ("c1",), amount=50),)).run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("armed", ["crash-at-point:wal.append.after", "disk-errors"])
+def test_member_stays_down_until_its_armed_fault_is_healed(armed: str) -> None:
+    async def test(world: SimulatedWorld) -> None:
+        with world.inflict(armed, "n1", amount=1):
+            with trio.move_on_after(1), suppress(TercetError):
+                async with connect() as db:
+                    await db.put("key", "value")
+            await trio.sleep(5)
+            assert not world._sim.running("n1")
+            world.crash("n1").heal()
+            assert not world._sim.running("n1")
+        await trio.sleep(0.1)
+        assert world._sim.running("n1")
+
+    SimulatedWorld(1, members=1).run(test)
+
+
+@pytest.mark.parametrize("other", ["clock-skew", "clock-jump", "clock-strobe", "power-cut"])
+def test_clock_offset_outlasts_another_fault(other: str) -> None:
+    async def test(world: SimulatedWorld) -> None:
+        earlier = inflict(world, other, 5000)
+        with world.skew("c1", 100):
+            earlier.heal()
+            await trio.sleep(0.1)
+            assert round(await world.host("c1").run(lambda: time.time()) - time.time()) == 100
+        assert round(await world.host("c1").run(lambda: time.time()) - time.time()) == 0
+
+    SimulatedWorld(1, clients=1).run(test)
