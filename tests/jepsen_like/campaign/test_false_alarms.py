@@ -164,6 +164,18 @@ def test_only_a_lowered_limit_may_reject_requests_after_healing(monkeypatch: pyt
     assert outcome.verdict == "valid", outcome.reason
 
 
+def test_final_iteration_completes_although_few_events_are_retained(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every iteration of the full size emits more events than the cluster retains."""
+    monkeypatch.setattr("tercet.jepsen_like.workloads.features.machines.exactly_once._CALLS_PER_CALLER", 16)
+    plan = Plan(
+        seed=1, nodes=1, seconds=0.1, clients=1, pause_ms=2000, knobs={"machines.events_max": 24},
+        workloads=("register", "exactly-once"), schedule=(),
+    )  # fmt: skip
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert "exactly-once" in outcome.features
+
+
 def test_every_definite_error_has_one_cause() -> None:
     definite = [one for one in vars(rpc_errors).values() if isinstance(one, rpc_errors.RpcRejected)]
     assert sorted(str(one) for listed in ERRORS.values() for one in listed) == sorted(map(str, definite))

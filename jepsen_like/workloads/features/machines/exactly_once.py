@@ -127,7 +127,10 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     model = await _current_model(feature)
     # The workload in ``tables`` runs this function beside its own calls, and then makes fewer of these.
     is_part_of_other_workload = feature.kind != "exactly-once"
-    calls_per_caller = 1 if is_part_of_other_workload else _CALLS_PER_CALLER
+    # The model receives events only after its calls. If the run has lowered ``EVENTS_MAX``, these calls alone
+    # can cause a legal gap in every attempt, but the final iteration must complete.
+    must_avoid_gap = feature.is_final and model.follows_gap
+    calls_per_caller = 1 if is_part_of_other_workload or must_avoid_gap else _CALLS_PER_CALLER
     caller_count = feature.rng.randint(1, _CALLERS_MAX)
     callers = [partial(model.call_repeatedly, calls_per_caller) for _ in range(caller_count)]
     await feature.concurrently(*callers)
@@ -145,7 +148,7 @@ async def _current_model(feature: FeatureClient) -> _MeterModel:
     if model is not None and model.feature is feature and not model.has_lost_events:
         return model
     last_event = await _read_last_event(feature)
-    model = _MeterModel(feature, last_event)
+    model = _MeterModel(feature, last_event, follows_gap=model is not None and model.has_lost_events)
     feature.recorder.shared[key] = model
     return model
 
@@ -165,11 +168,12 @@ class _MeterModel:
     repeats. So the events show which calls the cluster has applied, and with which result.
     """
 
-    def __init__(self, feature: FeatureClient, last_event: int) -> None:
+    def __init__(self, feature: FeatureClient, last_event: int, *, follows_gap: bool) -> None:
         """Start with a new counter, and subscribe to the events after the number ``last_event``."""
         self.feature = feature
         self.rng = feature.rng
         self.client_id = unique_number(feature)  # selects the counter; a restarted client gets a new one
+        self.follows_gap = follows_gap  # this model replaces one that has lost events
 
         # This client's calls, each identified by its token.
         self.last_token = 0
