@@ -97,6 +97,7 @@ class Connector:
         self._channels: dict[GrpcConnection, _Dial | None] = {}
         self._dials: dict[_DialKey, trio.CancelScope] = {}
         self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
+        self._pause = trio.CancelScope()  # of the latest pause between two attempts
         self._outage_reported = False
         self._tasks: ShieldedTasks | None = None
         self._flights: SingleFlight | None = None
@@ -199,7 +200,9 @@ class Connector:
             attempts += 1
             if self.current is None:
                 is_end_of_lap = attempts % len(self.endpoints) == 0
-                await self.world.clock.sleep(backoff.next_delay() if is_end_of_lap else RETRY_SECONDS)
+                # A slow attempt may succeed during the pause. The waiting calls must then continue at once.
+                with trio.CancelScope() as self._pause:
+                    await self.world.clock.sleep(backoff.next_delay() if is_end_of_lap else RETRY_SECONDS)
 
     async def _dial_next(self) -> None:
         """Start an attempt on the next endpoint, and wait until it is time for another one.
@@ -273,6 +276,7 @@ class Connector:
             scope.cancel()
         self._dials.clear()
         self._dial_ended.set()
+        self._pause.cancel()
 
     async def _connect(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Open a connection, and run it in a background task."""

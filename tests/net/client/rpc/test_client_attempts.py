@@ -471,7 +471,7 @@ async def test_only_the_oldest_and_the_newest_dial_of_an_endpoint_continue(proxy
             await client.get(b"k", timeout=0.01)
         proxy.down = ""
         proxy.dial_seconds["a"] = 2
-        with takes(2, at_most=2 + RETRY_SECONDS_MAX):
+        with takes(2):  # the oldest dial succeeds during a pause, which must not delay the call
             with pytest.raises(Unreachable):
                 await client.get(b"k", timeout=1.5)
             assert proxy.running_dials == 2
