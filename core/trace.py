@@ -9,15 +9,15 @@ the writer reads from its links and hosts. The text of a note is only for people
 
 File format: 8 magic bytes, then frames that consist of a length (u32, little-endian) and msgpack data. The
 first frame is the ``Header``; all others are records. The last frame may be truncated if the member was
-killed.
+killed. A restarted member removes such a frame, and appends to the same file.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -25,11 +25,13 @@ from .errors import Corruption, Rejected
 from .raft.initial_state import restart
 from .raft.state import Config, RaftState, state_digest
 from .raft.step import step
-from .raft.types import Effects, Entry, Event, HardState, Message, SnapshotMeta
+from .raft.types import Effects, Entry, Event, HardState, Message, Receive, SnapshotMeta
 
 FORMAT_VERSION = 2
 _MAGIC = b"TERCETTR"
 _LENGTH = struct.Struct("<I")
+_SCAN_BYTES = 1 << 20  # that ``find_end`` reads at a time
+_BOOTSTRAP_TERM = 1  # of an initial member before the first election
 
 
 class BadTrace(Rejected):
@@ -253,6 +255,24 @@ class Trace(msgspec.Struct, frozen=True):
         node_ids.update((record.node, None) for record in self.records if not isinstance(record, Note))
         return tuple(sorted(node_ids))
 
+    def missing_beginnings(self) -> dict[int, int | None]:
+        """Return the real members whose first steps are not in the trace.
+
+        Each ID maps to the term in which the member's records begin, or to None if it has no ``Start``.
+        The result is empty for other worlds, whose runs are recorded as a whole.
+        """
+        if self.header.world != "real":
+            return {}
+        first_terms: dict[int, int] = {}
+        members = set(self.nodes)
+        for record in self.records:
+            if isinstance(record, Start):
+                first_terms.setdefault(record.node, record.hard_state.current_term)
+            elif isinstance(record, Step) and isinstance(record.event, Receive):
+                members.add(record.event.message.sender)  # no header names a member that has joined later
+        terms = {member: first_terms.get(member) for member in sorted(members)}
+        return {member: term for member, term in terms.items() if term is None or term > _BOOTSTRAP_TERM}
+
 
 def read_trace(data: bytes) -> Trace:
     """Decode the contents of a trace file.
@@ -303,6 +323,51 @@ def _frames(data: bytes) -> Iterator[tuple[int, bytes]]:
         yield offset, data[start:offset]
 
 
+class TraceEnd(NamedTuple):
+    """The end of the complete records of a trace file."""
+
+    offset: int  # in bytes
+    last_record: Record
+
+
+def find_end(read_at: Callable[[int, int], bytes], size: int) -> TraceEnd | None:
+    """Find the place at which a writer can continue a trace file, without holding the file in memory.
+
+    Args:
+        read_at: Returns the bytes at an offset, up to a length.
+        size: The size of the file in bytes.
+
+    Returns:
+        None if the file has no record, or if its header or its last complete record cannot be read.
+    """
+    window = read_at(0, _SCAN_BYTES)
+    if not window.startswith(_MAGIC):
+        return None
+    window_offset = 0
+    header_end = 0
+    last_frame_offset = 0
+    offset = len(_MAGIC)
+    while offset + _LENGTH.size <= size:
+        if offset + _LENGTH.size > window_offset + len(window):
+            window_offset = offset
+            window = read_at(offset, _SCAN_BYTES)
+        (length,) = _LENGTH.unpack_from(window, offset - window_offset)
+        frame_end = offset + _LENGTH.size + length
+        # A kill can leave half a frame. A power cut can leave zeros, because the file is never synced.
+        if length == 0 or frame_end > size:
+            break
+        header_end = header_end or frame_end
+        last_frame_offset = offset
+        offset = frame_end
+    if offset == header_end or not header_end:
+        return None
+    try:
+        trace = read_trace(read_at(0, header_end) + read_at(last_frame_offset, offset - last_frame_offset))
+    except BadTrace:
+        return None
+    return TraceEnd(offset, trace.records[0])
+
+
 def merge(traces: Iterable[Trace]) -> Trace:
     """Merge several traces, such as those of a real cluster's members, in time order.
 
@@ -312,7 +377,7 @@ def merge(traces: Iterable[Trace]) -> Trace:
     """
     trace_list = list(traces)
     if len(trace_list) == 1:
-        return trace_list[0]
+        return msgspec.structs.replace(trace_list[0], records=mark_down(trace_list[0].records))
     header = msgspec.structs.replace(trace_list[0].header, members=_merged_members(trace_list))
     records = mark_down(_in_time_order(trace_list))
     return Trace(header, records, truncated=any(trace.truncated for trace in trace_list))
@@ -373,7 +438,12 @@ def _crash_note_if_silent(trace: Trace, trace_end_ns: int, run_end_ns: int) -> N
     if run_end_ns - trace_end_ns <= _SILENCE_NS or len(nodes) != 1:
         return None
     (node,) = nodes
-    return Note(node, trace_end_ns, "crash", "{0} falls silent", (trace.name_of(node),))
+    return silence_note(node, trace.name_of(node), trace_end_ns)
+
+
+def silence_note(node: int, name: str, time_ns: int) -> Note:
+    """Return the crash note that follows the last record of a real process, whether killed or stopped."""
+    return Note(node, time_ns, "crash", "{0} falls silent", (name,))
 
 
 class Mismatch(msgspec.Struct, frozen=True):

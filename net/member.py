@@ -85,7 +85,7 @@ from .storage.data_format import check_directory
 from .storage.descriptor_wait import offload_with_descriptors
 from .telemetry.advising_probe import with_complete_advice
 from .telemetry.flight_recorder import FlightRecorder
-from .telemetry.trace_writer import TraceWriter
+from .telemetry.trace_writer import TraceWriter, find_own_end
 from .tls.context import peer_client_tls
 from .tls.listener import HANDSHAKE_SECONDS
 from .world import World
@@ -207,7 +207,7 @@ async def _run(
             task_status = observer.recovered(start, recovered, task_status)
 
         if config.trace_file:
-            tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
+            tracer = await _open_trace(world, config, start, recovered)
             world = tracer.world
             await scopes.enter_async_context(tracer.writing())
         member = _Member(world, config, start, recovered, ignored_force_reason, create_player)
@@ -223,6 +223,20 @@ async def _run(
     if member.replica.guard.is_superseded:
         raise superseded_error(config)
     return read_identity(world.disk, config.data_dir).stage_of(member_id) == Stage.EVICTED
+
+
+async def _open_trace(
+    world: World, config: MemberConfig, start: BootstrapResult, recovered: RecoveredState
+) -> TraceWriter:
+    """Return a writer that continues the member's trace after a restart, and otherwise begins one."""
+    end = None
+    # A new cluster with the same flags has the same member IDs, but must not continue the old one's trace.
+    if recovered.start_count > 1:
+        end = await find_own_end(world.disk, config.trace_file, start.identity.member_id)
+    names = {member.id: member.name for member in latest_members(recovered).all()}
+    names |= {**dict(start.names), start.identity.member_id: config.name}
+    header = Header(program="tercet", members=tuple(names.items()))
+    return TraceWriter(world, config.trace_file, header, config.name, end)
 
 
 def _record_start(world: World, config: MemberConfig, start: BootstrapResult) -> bool:

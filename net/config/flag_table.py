@@ -473,7 +473,7 @@ _OTHER = (
         "Interrupt and reject a state machine call after this CPU time.",
     ),
     Flag("audit-log", _T, "", "Tercet", _USED, "Record every change, with its user, in this file."),
-    Flag("trace", _T, "", "Tercet", _USED, "Record every step of the Raft core in this file."),
+    Flag("trace", _T, "", "Tercet", _USED, "Record every Raft step in this file, across restarts."),
     Flag("reported-version", _T, ETCD_VERSION, "Tercet", _USED, "etcd version to report and to behave as."),
     Flag(
         "max-apply-version", _U, "0", "Tercet", _USED, "Highest apply version to activate; 0 means no limit."

@@ -4,23 +4,25 @@
 core. The hook only encodes a record. A task writes the records in a disk thread, without fsync, so a killed
 member loses only those of the last milliseconds. A disk error or a disk that falls too far behind ends the
 trace, because a trace with a gap cannot be replayed. Neither stops the member.
+
+One file has all starts of a member, so that a recording of a crash also shows the recovery.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
 import trio
 
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects
-from tercet.core.trace import Header, TraceEncoder
+from tercet.core.trace import Header, TraceEncoder, TraceEnd, find_end, silence_note
 
 from ..common.tasks import in_background
 from ..common.wakeup import Waker
-from ..world import Probe, World
+from ..world import Disk, Probe, World
 
 _UNWRITTEN_BYTES_MAX = 64 << 20
 _PAUSE_SECONDS = 0.005  # between two writes, so that a burst of records shares one
@@ -62,32 +64,42 @@ def with_step_hook(probe: Probe, step: Callable[[object, object, object], None])
 class TraceWriter:
     """Writes one member's trace to a file.
 
-    The member must use ``world`` instead of the original world, and run inside ``writing``. An existing file
-    is renamed to ``<path>.<n>``.
+    The member must use ``world`` instead of the original world, and run inside ``writing``.
 
     Args:
         world: The member's host environment.
         path: The trace file.
-        header: The trace header.
+        header: The header of a new trace.
+        name: The member's name.
+        end: The result of ``find_own_end``, at which the writer continues the file. With None, it begins a
+            new trace, and renames an existing file to ``<path>.<n>``.
 
     Raises:
         OSError: The file cannot be created.
     """
 
-    def __init__(self, world: World, path: str, header: Header) -> None:
-        """Move an earlier trace out of the way, create the file, and queue the header."""
+    def __init__(self, world: World, path: str, header: Header, name: str, end: TraceEnd | None) -> None:
+        """Open the file, and queue either the header or a note that the previous process has ended."""
         disk = world.disk
-        _move_earlier_trace(world, path)
+        self._encoder = TraceEncoder()
+        if end is None:
+            _move_earlier_file(world, path)
+            self._file = disk.open(path, create=True)
+            self._offset = 0
+            first_bytes = self._encoder.begin(header)
+        else:
+            self._file = disk.open(path)
+            self._file.truncate(end.offset)
+            self._offset = end.offset
+            last = end.last_record
+            first_bytes = self._encoder.encode(silence_note(last.node, name, last.time_ns))
         self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         self._probe = world.probe
         self._clock = world.clock
         self._path = path
-        self._file = disk.open(path, create=True)
-        self._encoder = TraceEncoder()
         self._disk = disk
-        self._queued_records = [self._encoder.begin(header)]
-        self._unwritten_bytes = len(self._queued_records[0])
-        self._offset = 0
+        self._queued_records = [first_bytes]
+        self._unwritten_bytes = len(first_bytes)
         self._ended = False
         self._waker = Waker()
 
@@ -145,7 +157,22 @@ class TraceWriter:
         self._unwritten_bytes -= size
 
 
-def _move_earlier_trace(world: World, path: str) -> None:
+async def find_own_end(disk: Disk, path: str, member_id: int) -> TraceEnd | None:
+    """Return the end of the trace at ``path``, or None unless that is a readable trace of this member.
+
+    Raises:
+        OSError: The file exists, but cannot be read.
+    """
+    if not disk.exists(path):
+        return None
+    with closing(disk.open(path, read_only=True)) as file:
+        end = await disk.offload(lambda: find_end(file.read_at, file.size()))
+    if end is None or end.last_record.node != member_id:
+        return None
+    return end
+
+
+def _move_earlier_file(world: World, path: str) -> None:
     """If the file exists, rename it to ``<path>.<n>`` with the lowest unused number."""
     disk = world.disk
     if disk.exists(path):
@@ -153,3 +180,5 @@ def _move_earlier_trace(world: World, path: str) -> None:
         while disk.exists(f"{path}.{number}"):
             number += 1
         disk.rename(path, f"{path}.{number}")
+        message = "renamed the existing trace file, because it is no recording of this member's data"
+        world.probe.log("warn", message, path=path, renamed_to=f"{path}.{number}")

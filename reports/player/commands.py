@@ -17,9 +17,11 @@ from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
 from tercet.sim.common.output_files import OutputFile
 
+from ..i18n import render_phrase
 from ..trace.cbor import load_trace, pack_trace
 from ..trace.svg import render_still
 from ..trace.text import lines_of
+from ..trace.view import omissions
 from .export import core_option, export_page
 from .page import play_of
 from .server import PlayerServer, serve
@@ -39,7 +41,10 @@ def trace() -> None:
 
 
 def _read(files: tuple[Path, ...]) -> Trace:
-    """Merge the files into one trace. Print an error and exit with code 2 if one cannot be read."""
+    """Merge the files into one trace, and warn if it lacks the beginning of a member.
+
+    Print an error and exit with code 2 if a file cannot be read.
+    """
     traces = []
     for file in files:
         try:
@@ -48,7 +53,10 @@ def _read(files: tuple[Path, ...]) -> Trace:
             text = problem.strerror if isinstance(problem, OSError) else str(problem)
             click.echo(f"tercet trace: {file}: {text}{file_hint(file)}", err=True)
             sys.exit(2)
-    return merge(traces)
+    merged = merge(traces)
+    for omission in omissions(merged):
+        click.echo(f"warning: {render_phrase(omission)}", err=True)
+    return merged
 
 
 @trace.command("verify", short_help="Replay a trace and verify every step.")
@@ -72,6 +80,7 @@ def _as_dict(merged: Trace, result: Verification) -> dict[str, object]:
         "nodes": sorted(merged.name_of(node) for node in result.nodes),
         "seed": merged.header.seed,
         "truncated": result.truncated,
+        "missing_beginnings": sorted(merged.name_of(node) for node in merged.missing_beginnings()),
         "mismatches": [
             {
                 "record": mismatch.position,

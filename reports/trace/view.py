@@ -220,6 +220,22 @@ def _membership(node: int, configuration: Configuration | SnapshotMeta) -> int:
     return LEARNER if node in configuration.learners else NON_MEMBER
 
 
+def omissions(trace: Trace) -> list[Phrase]:
+    """Return a sentence for each real member whose beginning the trace lacks."""
+    phrases: list[Phrase] = []
+    for node, term in trace.missing_beginnings().items():
+        name = trace.name_of(node)
+        if term is None:
+            phrases.append(
+                ("the trace lacks the start of {0}; record it with --trace, and add its file", name)
+            )
+        else:
+            phrases.append(
+                ("the trace lacks the beginning of {0}, whose records start in term {1}", name, term)
+            )
+    return phrases
+
+
 def view_of(trace: Trace, *, title: str = "", shared: int | None = None) -> View:
     """Build the player's view of ``trace``.
 
@@ -382,6 +398,7 @@ class _ViewBuilder:
         # Omit a successful replay for a failed run, where it could be mistaken for a pass.
         if not self.is_lab and (self.mismatch_count or not self.verdict):
             rows.append(("replay", replay))
+        rows += [("incomplete", omission) for omission in omissions(self.trace)]
         if header.program:
             rows.append(("recorded by", header.program))
         if header.comment:

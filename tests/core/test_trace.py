@@ -152,7 +152,7 @@ def test_member_traces_merge_in_time_order(data: bytes) -> None:
     times = [record.time_ns for record in merged.records]
     assert times == sorted(times)
     assert verify(merged.records).verdict == "valid"
-    assert merge([trace]) is trace
+    assert merge([trace]) == trace
 
 
 def test_every_record_round_trips_through_msgpack(data: bytes) -> None:

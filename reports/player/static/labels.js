@@ -31,7 +31,7 @@ function factClass(name, value) {
   if (name === "replay") {
     return String(value).startsWith("differs") ? "bad" : "good";
   }
-  return name === "verdict" ? "bad" : "";
+  return name === "verdict" || name === "incomplete" ? "bad" : "";
 }
 
 /** Label the controls in the footer, and the lanes of the members. */
