@@ -47,6 +47,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     seed: int | None = None  # the simulation seed; None on a real host
     members: tuple[tuple[int, str], ...] = ()  # node id and name
     comment: str = ""  # e.g. the command that reproduces the run
+    planted_bug: str = ""  # the name of the bug that was in effect throughout the run; "" if none
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag="Start"):
@@ -309,6 +310,15 @@ def read_trace(data: bytes) -> Trace:
 def write_trace(trace: Trace) -> bytes:
     """Encode a trace. This is the inverse of ``read_trace``."""
     return _MAGIC + b"".join(map(_frame, (trace.header, *trace.records)))
+
+
+def with_planted_bug(data: bytes, name: str | None) -> bytes:
+    """Return an encoded trace whose header names the run's planted bug. Without a name, return ``data``."""
+    if not name:
+        return data
+    header_end, header_frame = next(_frames(data))
+    header = msgspec.structs.replace(_header_decoder.decode(header_frame), planted_bug=name)
+    return _MAGIC + _frame(header) + data[header_end:]
 
 
 def _frames(data: bytes) -> Iterator[tuple[int, bytes]]:

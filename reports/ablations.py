@@ -1,8 +1,11 @@
-"""Raft rules that lessons and the player can disable. Each rule maps to a planted bug."""
+"""Raft rules that lessons and the player can disable. Each rule maps to a planted bug.
+
+The player also plants the bug that a trace names, so that the trace replays and can be branched.
+"""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from typing import Final
 
@@ -63,6 +66,11 @@ WITHOUT: Final[dict[str, tuple[str, str]]] = {
 #: These rules, and those that a caption credits (``lessons.causes``) although the player has no switch.
 _ALL_RULES: Final = WITHOUT | {"current-term commit before reads": ("raft_reads", "read-before-term-commit")}
 
+#: The modules in ``jepsen_like.mutations`` whose bugs change the Raft core. They also run in a browser.
+CORE_BUG_MODULES: Final = (
+    "raft_logs", "raft_members", "raft_reads", "raft_rules", "raft_stability", "raft_votes",
+)  # fmt: skip
+
 
 def without(rule: str) -> AbstractContextManager[None]:
     """Return a context manager that disables ``rule`` in the Raft core, for the whole process.
@@ -79,3 +87,19 @@ def without(rule: str) -> AbstractContextManager[None]:
     mutation = next(mutation for mutation in mutations if mutation.name == name)
     planted: AbstractContextManager[None] = mutation.apply()
     return planted
+
+
+def planted_in_core(name: str) -> AbstractContextManager[None]:
+    """Return a context manager that plants the bug ``name`` in the Raft core, for the whole process.
+
+    It does nothing for any other name. The other bugs are in the drivers, the store or the clients, which
+    neither a replay nor a branch runs.
+    """
+    if not name:
+        return nullcontext()
+    for module in CORE_BUG_MODULES:
+        for mutation in import_module(f"tercet.jepsen_like.mutations.{module}").MUTATIONS:
+            if mutation.name == name:
+                planted: AbstractContextManager[None] = mutation.apply()
+                return planted
+    return nullcontext()

@@ -376,6 +376,7 @@
 "the test starts": "测试开始"
 "nothing to replay": "没有可重放的步骤"
 "differs from the production core at {0} step(s)": "有 {0} 步与生产核心不一致"
+"planted bug": "植入的缺陷"
 "incomplete": "不完整"
 "the trace lacks the start of {0}; record it with --trace, and add its file": "轨迹缺少 {0} 的启动；请用 --trace 记录它，并加上它的文件"
 "the trace lacks the beginning of {0}, whose records start in term {1}": "轨迹缺少 {0} 的开头，它的记录从任期 {1} 开始"

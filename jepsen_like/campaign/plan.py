@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import msgspec
 
 from tercet.core.suggest import unknown_name_message
+from tercet.core.trace import with_planted_bug
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.sim.cluster import member_names
 from tercet.sim.common.violation import Violation
@@ -254,7 +255,8 @@ def run_plan(
     if recorder is not None:
         record = msgspec.structs.replace(record, recorded=recorder.events())
     if trace is not None:
-        trace(_annotated_if_failed(b"".join(trace_parts), outcome, record))
+        recorded = with_planted_bug(b"".join(trace_parts), plan.mutation)
+        trace(_annotated_if_failed(recorded, outcome, record))
     return outcome, record
 
 

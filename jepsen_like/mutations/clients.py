@@ -6,8 +6,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from tercet.core.raft import Entry, SnapshotMeta, initial_state
-from tercet.core.raft.log import Log
 from tercet.net.client.observe import Observer
 from tercet.net.client.rpc import Compare, RpcClient
 from tercet.net.client.rpc.channel import GrpcChannel
@@ -19,7 +17,6 @@ from .mutation import Mutation, replaced
 
 _call = RpcClient.call
 _unchanged = Transaction._unchanged
-_log = initial_state._log
 
 
 async def _call_as_idempotent(
@@ -62,17 +59,6 @@ def _view_watches_from_now() -> AbstractContextManager[None]:
     return replaced(Observer, "_wait_for_change", _wait_for_future_change)
 
 
-def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:
-    log = _log(entries, snapshot, base_term)
-    if snapshot is None or log.last_index <= snapshot.index:
-        return log
-    return log.truncated(snapshot.index)
-
-
-def _log_dropped_on_restart() -> AbstractContextManager[None]:
-    return replaced(initial_state, "_log", _log_up_to_the_snapshot)
-
-
 MUTATIONS = (
     Mutation(
         "retry-non-idempotent",
@@ -104,14 +90,6 @@ MUTATIONS = (
         "A view watches from the current revision instead of that of its read, and so stays stale.",
         "a change between a view's read and its watch",
         _view_watches_from_now,
-        world="simulated",
-    ),
-    Mutation(
-        "log-dropped-on-restart",
-        "Jepsen Redis-Raft",
-        "A restarted member discards the log entries after its persisted applied state.",
-        "writes, and a majority that crashes and restarts before it has durably applied them",
-        _log_dropped_on_restart,
         world="simulated",
     ),
 )

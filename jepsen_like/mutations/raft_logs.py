@@ -13,7 +13,9 @@ from tercet.core.raft import (
     Entry,
     Progress,
     ProgressState,
+    SnapshotMeta,
     follower,
+    initial_state,
     progress,
     replication,
 )
@@ -23,6 +25,7 @@ from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
 
+_original_log = initial_state._log
 _original_on_rejection = progress.rejected
 
 
@@ -101,6 +104,18 @@ HARMLESS = Mutation(
     _leader_starts_over,
 )
 
+
+def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:
+    log = _original_log(entries, snapshot, base_term)
+    if snapshot is None or log.last_index <= snapshot.index:
+        return log
+    return log.truncated(snapshot.index)
+
+
+def _log_dropped_on_restart() -> AbstractContextManager[None]:
+    return replaced(initial_state, "_log", _log_up_to_the_snapshot)
+
+
 MUTATIONS = (
     Mutation(
         "commit-old-term",
@@ -151,5 +166,13 @@ MUTATIONS = (
         "an acknowledgment, then a crash before the write completes",
         _ack_before_fsync,
         scope=Scope(terms=1, entries=0),
+    ),
+    Mutation(
+        "log-dropped-on-restart",
+        "Jepsen Redis-Raft",
+        "A restarted member discards the log entries after its persisted applied state.",
+        "writes, and a majority that crashes and restarts before it has durably applied them",
+        _log_dropped_on_restart,
+        world="simulated",
     ),
 )

@@ -107,6 +107,8 @@ def _as_text(merged: Trace, result: Verification) -> str:
         )
     if result.truncated:
         lines.append("the last record is truncated, which is expected if the member was killed")
+    if merged.header.planted_bug:
+        lines.append(f"the run had the planted bug {merged.header.planted_bug}; this replay does not have it")
     for mismatch in result.mismatches:
         place = f"record {mismatch.position}, {merged.name_of(mismatch.node)} step {mismatch.sequence}"
         lines.append(f"mismatch at {place}: {mismatch.what}: {mismatch.text}")

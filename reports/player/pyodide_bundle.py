@@ -29,7 +29,7 @@ from urllib.error import HTTPError
 from urllib.parse import unquote, urljoin
 from urllib.request import HTTPBasicAuthHandler, HTTPPasswordMgrWithPriorAuth, OpenerDirector, build_opener
 
-from ..ablations import WITHOUT
+from ..ablations import CORE_BUG_MODULES
 
 PYODIDE: Final = "314.0.8"
 _FILES: Final = (
@@ -45,7 +45,7 @@ _TIMEOUT_SECONDS: Final = 30
 #: The module that ``static/core_worker.js`` imports, and those that ``reports.ablations`` imports by name.
 _ROOT_MODULES: Final = (
     "tercet.reports.player.what_if",
-    *sorted({f"tercet.jepsen_like.mutations.{module}" for module, _ in WITHOUT.values()}),
+    *(f"tercet.jepsen_like.mutations.{module}" for module in CORE_BUG_MODULES),
 )
 
 

@@ -15,7 +15,7 @@ from tercet.core.trace import Header, Note, Record, Start, Step, Trace, read_tra
 from tercet.sim.model.transcript import BadCommand, ImpossibleLogs, InteractionEnv, Transcript, fork
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
 
-from ..ablations import without
+from ..ablations import planted_in_core, without
 from ..i18n import Phrase
 from ..trace.view import View, view_of
 from .running import Frame, next_frame
@@ -117,15 +117,15 @@ def _run_branch(trace: Trace, branch: Branch) -> tuple[Trace, int]:
 
     The end is the position of the last record of the turn's event, before the cluster runs on by itself.
     """
-    kept_records: tuple[Record, ...]
     if branch.at == NEW_RUN:
         trace = Trace(Header(program=trace.header.program, world=TRANSCRIPT_WORLD), (), truncated=False)
-        transcript = Transcript(InteractionEnv(watch=True), without, bounded_drift=True)
-        kept_records = ()
-    else:
-        transcript = fork(trace, branch.at, without)
-        kept_records = trace.records[: branch.at + 1]
-    event_record_count = _run_turn(transcript, branch.do)
+    kept_records = trace.records[: branch.at + 1]
+    with planted_in_core(trace.header.planted_bug):
+        if branch.at == NEW_RUN:
+            transcript = Transcript(InteractionEnv(watch=True), without, bounded_drift=True)
+        else:
+            transcript = fork(trace, branch.at, without)
+        event_record_count = _run_turn(transcript, branch.do)
     records = kept_records + tuple(transcript.env.records)
     if not records:
         raise BadCommand("the new run has no members; start it with the command cluster")

@@ -41,11 +41,11 @@ from tercet.core.raft import (
     VoteRequest,
 )
 from tercet.core.raft.types import Effects, HeartbeatReply, HeartbeatRequest
-from tercet.core.trace import Conditions, Note, Record, Replay, Start, Step, Trace
+from tercet.core.trace import Conditions, Mismatch, Note, Record, Replay, Start, Step, Trace, verify
 from tercet.sim.model.lab import LAB_WORLD
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD, MessageTracker
 
-from ..ablations import without
+from ..ablations import planted_in_core, without
 from ..i18n import Phrase, extract_numbers
 from .commentary import (
     ClientRequest,
@@ -268,6 +268,10 @@ class _ViewBuilder:
         self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
         self.lab_steps = LabSteps(self.name_of)
         self.replay = Replay()
+        #: Where a planted bug first changes a step of each process, by the position of the record.
+        self.effects_of_bug: dict[int, Mismatch] = {}
+        if trace.header.planted_bug:
+            self.effects_of_bug = {found.position: found for found in verify(trace.records).mismatches}
         self.replayed_count = 0
         self.mismatch_count = 0
         self.verdict = ""  # set if the run failed
@@ -279,7 +283,7 @@ class _ViewBuilder:
 
     def view(self, title: str) -> View:
         """Process all records and return the view. An empty ``title`` is derived from the header."""
-        with ExitStack() as self.disabled_rule_contexts:
+        with planted_in_core(self.trace.header.planted_bug), ExitStack() as self.disabled_rule_contexts:
             for position, record in enumerate(self.trace.records):
                 request = self.responses.newest
                 step = self._view_of_record(position, record)
@@ -390,6 +394,8 @@ class _ViewBuilder:
         rows: list[tuple[str, Phrase]] = [("world", header.world)]
         if header.seed is not None:
             rows.append(("seed", str(header.seed)))
+        if header.planted_bug:
+            rows.append(("planted bug", header.planted_bug))
         if self.verdict:
             rows.append(("verdict", self.verdict))
         replay: Phrase = "matches the production core" if self.replayed_count else "nothing to replay"
@@ -763,7 +769,7 @@ class _ViewBuilder:
         if self.is_lab:
             return ""
         has_state = record.node in self.replay.states
-        mismatch = self.replay.apply(position, record)
+        mismatch = self.replay.apply(position, record) or self.effects_of_bug.get(position)
         if mismatch is not None:
             self.mismatch_count += 1
             return f"{mismatch.what}: {mismatch.text}"

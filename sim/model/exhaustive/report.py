@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from tercet.core.raft import ChangeKind
+from tercet.core.trace import with_planted_bug
 
 from ...common.progress_bar import ProgressBar
 from . import search
@@ -101,7 +102,7 @@ def search_scope(
         moves = moves_of(run, finding)
         replayed = replay_moves(scope, moves, command_of(scope, mutation))
         if trace is not None:
-            _write_trace(trace, replayed.trace)
+            _write_trace(trace, with_planted_bug(replayed.trace, mutation))
         _check_replay_agrees(finding, replayed)
     if as_json:
         click.echo(msgspec.json.encode(_as_dict(finding, moves)).decode())

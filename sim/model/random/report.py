@@ -13,6 +13,8 @@ from pathlib import Path
 import click
 import msgspec
 
+from tercet.core.trace import with_planted_bug
+
 from ...common.progress_bar import ProgressBar
 from .parallel import explore_in_processes
 from .schedule import Schedule, describe
@@ -154,7 +156,7 @@ def _write_trace(schedule: Schedule, output: Output) -> None:
         return
     _, data = trace_schedule(schedule, _replay_command(schedule, output))
     try:
-        Path(output.trace).write_bytes(data)
+        Path(output.trace).write_bytes(with_planted_bug(data, output.mutation))
     except OSError as error:
         raise click.FileError(output.trace, str(error)) from error
 

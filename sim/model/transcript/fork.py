@@ -24,7 +24,7 @@ def fork(trace: Trace, at: int, without: Without = no_such_rule) -> Transcript:
     """Return a transcript that continues after record ``at`` (0-based) of ``trace``.
 
     Args:
-        trace: A trace from any world. It must replay on the production core.
+        trace: A trace from any world. It must replay on the core, so plant its bug first if it has one.
         at: The last record to replay.
         without: See ``Transcript``. Rules that are disabled at that record stay disabled.
 
