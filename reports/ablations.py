@@ -61,6 +61,8 @@ WITHOUT: Final[dict[str, tuple[str, str]]] = {
     "joint quorum": ("raft_members", "joint-single-majority"),
     "ReadIndex quorum check": ("raft_reads", "read-without-quorum"),
     "lease shorter than election timeout": ("raft_rules", "lease-outlasts-timeout"),
+    "only voters confirm the leader": ("raft_rules", "learners-confirm-leader"),
+    "demoted leader steps down": ("raft_rules", "demoted-leader-stays"),
 }
 
 #: These rules, and those that a caption credits (``lessons.causes``) although the player has no switch.

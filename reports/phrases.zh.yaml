@@ -569,6 +569,8 @@
 "joint quorum": "联合变更需要两个多数派"
 "ReadIndex quorum check": "领导者读取前先询问多数派"
 "lease shorter than election timeout": "租约短于投票者的承诺"
+"only voters confirm the leader": "只有投票成员能确认领导者"
+"demoted leader steps down": "被降级的领导者退位"
 "This page does not include the Raft core. To run what-if branches, open it with tercet or export it with --core.": "此页面不含 Raft 核心。要运行假设分支，请用 tercet 打开，或用 --core 导出。"
 "What-if branches need the file {0} in the same directory as this page.": "运行假设分支需要文件 {0} 与此页面位于同一目录。"
 

@@ -12,7 +12,7 @@ Source: Ongaro and Ousterhout 2014, figure 2.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from types import ModuleType
@@ -39,14 +39,18 @@ from tercet.core.raft import (
     SnapshotMeta,
     Tick,
     VoteReply,
+    confchange,
     election,
     follower,
     leader_lease,
     progress,
     proposals,
+    quorum,
+    read_index,
     replication,
 )
 from tercet.core.raft.log import Log
+from tercet.core.raft.quorum import Configuration, VoteResult
 from tercet.core.raft.state import EffectsBuilder, Leadership
 from tercet.sim.model import disk
 
@@ -415,6 +419,82 @@ def _commit_first_copy(
     return replication._commit(state, state.leadership, list(state.leadership.progress), match_index, out)
 
 
+# --- learners
+
+
+def _reached_with_learners(
+    reached: Callable[..., int], configuration: Configuration, values: Sequence[int]
+) -> int:
+    """Substitute each learner for the voter with the lowest value, so a majority keeps its size."""
+    by_member = dict(zip(configuration.members, values, strict=True))
+    for learner in configuration.learners:
+        lowest_voter = min(configuration.voters, key=lambda voter: by_member[voter])
+        by_member[lowest_voter] = max(by_member[lowest_voter], by_member[learner])
+    return reached(configuration, list(by_member.values()))
+
+
+def _result_with_learners(
+    vote_result: Callable[..., VoteResult], configuration: Configuration, responders: Collection[int]
+) -> VoteResult:
+    """Substitute each learner that has responded for a voter that has not."""
+    learner_count = sum(learner in responders for learner in configuration.learners)
+    silent_voters = [voter for voter in configuration.voters if voter not in responders]
+    return vote_result(configuration, [*responders, *silent_voters[:learner_count]])
+
+
+def _count_learners(check: Callable[..., object], *arguments: object) -> object:
+    # Elections and commits use the same two functions, and must still count only voters.
+    with (
+        _around(quorum, "reached", _reached_with_learners)(),
+        _around(quorum, "vote_result", _result_with_learners)(),
+    ):
+        return check(*arguments)
+
+
+@contextmanager
+def _learners_confirm_leader() -> Iterator[None]:
+    with (
+        _around(read_index, "confirm", _count_learners)(),
+        _around(read_index, "confirms_leadership", _count_learners)(),
+        _around(election, "_quorum_active", _count_learners)(),
+        _around(leader_lease, "confirmed", _count_learners)(),
+    ):
+        yield
+
+
+def _lead_as_learner(
+    apply_change: _Handler, state: RaftState, entry: Entry, out: EffectsBuilder
+) -> RaftState:
+    # As a follower, the node adopts the configuration without stepping down.
+    as_follower = replace(state, leadership=None)
+    configuration = apply_change(as_follower, entry, EffectsBuilder()).configuration
+    if state.leadership is None or state.config.node_id not in configuration.learners:
+        return apply_change(state, entry, out)
+    after = apply_change(as_follower, entry, out)
+    return confchange._reconfigure_leader(after, state.leadership, entry.index, out)
+
+
+def _confirm_as_sole_voter(confirm: _Handler, state: RaftState, out: EffectsBuilder) -> RaftState:
+    configuration = state.configuration
+    node_id = state.config.node_id
+    has_one_voter = len(configuration.voters) == 1 and not configuration.outgoing
+    if not has_one_voter or node_id not in configuration.learners:
+        return confirm(state, out)
+    others = [member for member in configuration.members if member != node_id]
+    assumed = quorum.configuration_of([node_id], learners=others)
+    after = confirm(replace(state, configuration=assumed), out)
+    return replace(after, configuration=configuration)
+
+
+@contextmanager
+def _demoted_leader_stays() -> Iterator[None]:
+    with (
+        _around(confchange, "_apply_change", _lead_as_learner)(),
+        _around(read_index, "confirm", _confirm_as_sole_voter)(),
+    ):
+        yield
+
+
 MUTATIONS = (
     Mutation(
         "term-not-persisted",
@@ -653,5 +733,19 @@ MUTATIONS = (
         "A leader relies on a promise for four times its duration.",
         "lease reads, and a read at a partitioned leader",
         _instead_of(leader_lease, "lease_ticks", lambda config, promise_ms: 4 * promise_ms // config.tick_ms),
+    ),
+    Mutation(
+        "learners-confirm-leader",
+        "thesis 4.2.1",
+        "A learner's response counts like a voter's for ReadIndex, CheckQuorum and the leader's lease.",
+        "a leader that is partitioned with a learner, and a read there",
+        _learners_confirm_leader,
+    ),
+    Mutation(
+        "demoted-leader-stays",
+        "thesis 4.2.2",
+        "A leader that becomes a learner does not step down. If one voter remains, it confirms reads alone.",
+        "two voters, a leader that demotes itself, and a read there after a partition",
+        _demoted_leader_stays,
     ),
 )

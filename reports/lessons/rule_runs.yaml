@@ -511,3 +511,29 @@ lease shorter than election timeout:
   - deliver 2->3 AppendRequest
   - deliver 3->2 AppendReply
   - read 1
+only voters confirm the leader:
+  seed: 2
+  events:
+  - cut 1 4 | 2 3
+  - campaign 3
+  - deliver 3->2 VoteRequest
+  - deliver 2->3 VoteReply
+  - deliver 3->2 AppendRequest
+  - deliver 2->3 AppendReply
+  - write 3
+  - deliver 3->2 AppendRequest
+  - deliver 2->3 AppendReply
+  - read 1
+  - deliver 1->4 HeartbeatRequest
+  - deliver 4->1 HeartbeatReply
+demoted leader steps down:
+  seed: 1
+  events:
+  - change 1 ~1
+  - deliver 1->2 AppendRequest
+  - deliver 2->1 AppendReply
+  - deliver 1->2 HeartbeatRequest
+  - cut 1
+  - campaign 2
+  - write 2
+  - read 1

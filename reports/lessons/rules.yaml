@@ -602,6 +602,36 @@ groups:
           start: [tick 2 10, tick 3 10, lose, campaign 1, settle]
           prefix: [pass 3, cut 1, pass 10]
           events: [pass 2, write N]
+      - name: only voters confirm the leader
+        source: thesis 4.2.1, 6.2, 6.4
+        rule:
+          en: A learner's response does not count for ReadIndex, CheckQuorum or the leader's lease.
+          zh: 学习者的响应不计入 ReadIndex、CheckQuorum 和领导者租约。
+        action:
+          en: lets the read wait, because only a learner has responded
+          zh: 让读取继续等待，因为只有学习者响应了
+        without:
+          en: A leader counts a learner's response like a voter's. The other voters elect a successor without either of them, and the deposed leader still serves reads.
+          zh: 领导者把学习者的响应当作投票成员的响应来计数。其他投票成员不需要这两者就能选出继任者，而已被取代的领导者仍在响应读请求。
+        scope:
+          harm: stale read
+          cluster: 1 2 3 learners=4 pre_vote=no check_quorum=no
+          prefix: [cut 1 4 | 2 3]
+      - name: demoted leader steps down
+        source: thesis 4.2.2
+        rule:
+          en: A leader that becomes a learner steps down once that change is committed.
+          zh: 变为学习者的领导者在该变更提交后退位。
+        action:
+          en: steps down, because it is no longer a voter
+          zh: 因不再是投票成员而退位
+        without:
+          en: A learner stays the leader. If one voter remains, the leader assumes that it is that voter, and confirms reads alone. The real voter can elect itself and commit writes.
+          zh: 学习者继续担任领导者。如果只剩一个投票成员，领导者会以为那就是自己，并独自确认读请求。而真正的投票成员可以选自己为领导者并提交写入。
+        scope:
+          harm: stale read
+          cluster: 1 2 pre_vote=no check_quorum=no
+          prefix: [change 1 ~1, deliver 1->2 AppendRequest, deliver 2->1 AppendReply, deliver 1->2 HeartbeatRequest, cut 1]
 
 # The remaining rules of figure 2.
 without_switch:

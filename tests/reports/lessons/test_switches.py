@@ -10,6 +10,7 @@ from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 
 PLAIN = "cluster 1 2 3 pre_vote=no check_quorum=no"
 ELECTED = f"{PLAIN}, campaign 1, settle"
+WITH_LEARNER = f"{PLAIN} learners=4, campaign 1, settle"
 JUST_ELECTED = f"{PLAIN}, campaign 1, deliver 1->2, deliver 2->1"
 #: n2 leads term 2. n1 still leads term 1, and has an entry 2 of that term.
 DEPOSED = f"{ELECTED}, cut 1, propose 1 x, campaign 2, settle, heal"
@@ -73,6 +74,31 @@ def test_voter_keeps_its_promise_although_the_lease_is_too_long() -> None:
     start = "cluster 1 2 3 pre_vote=no read_only_lease=yes"
     voter = state_after(2, start, "without lease shorter than election timeout, campaign 1, deliver 1->2")
     assert voter.voted_for == 0
+
+
+def test_learner_that_counts_confirms_its_own_read() -> None:
+    events = "without only voters confirm the leader, read 4 1, deliver 4->1"
+    leadership = state_after(1, WITH_LEARNER, events).leadership
+    assert leadership is not None
+    assert leadership.read_round == 0
+
+
+def test_learner_that_confirms_the_leader_does_not_count_for_a_commit() -> None:
+    events = "without only voters confirm the leader, cut 1 4 | 2 3, propose 1 x, read 1 1, settle"
+    assert state_after(4, WITH_LEARNER, events).log.last_index == 2
+    assert state_after(1, WITH_LEARNER, events).commit_index == 1
+
+
+def test_demoted_leader_with_two_voters_waits_for_them() -> None:
+    events = "without demoted leader steps down, change 1 ~1, settle, read 1 1"
+    leadership = state_after(1, ELECTED, events).leadership
+    assert leadership is not None
+    assert len(leadership.reads) == 1
+
+
+def test_removed_leader_steps_down_although_a_demoted_one_does_not() -> None:
+    events = "without demoted leader steps down, change 1 -1, settle"
+    assert state_after(1, ELECTED, events).role == Role.FOLLOWER
 
 
 def terms_of(state: RaftState) -> list[int]:
