@@ -62,6 +62,7 @@
 "forwards the request to {0}": "把请求转发给 {0}"
 "the read waits until this leader has committed an entry of its own term": "读请求要等到这个领导者提交了自己任期内的条目"
 "the read waits until a quorum has responded to heartbeat round {0}": "读请求要等到多数派响应第 {0} 轮心跳"
+"counts the learner {0} like a voter, although no quorum has responded": "把学习者 {0} 当作投票成员计数，尽管多数派并未响应"
 "a quorum, which includes the leader, has now confirmed its leadership": "包括领导者在内的多数派现已确认它的领导权"
 "the read still waits for a quorum": "读请求仍在等待多数派"
 "sends read index {0} to {1}": "把读索引 {0} 发给 {1}"

@@ -57,7 +57,12 @@ def request_handling(step: Step, before: RaftState, after: RaftState, name: Name
             last_round = after.leadership.reads[-1].round
             yield "the read waits until a quorum has responded to heartbeat round {0}", last_round
     elif isinstance(message, HeartbeatReply) and message.context and before.leadership.reads:
-        if is_confirmed:
+        if is_confirmed and message.sender in before.configuration.learners:
+            yield (
+                "counts the learner {0} like a voter, although no quorum has responded",
+                name(message.sender),
+            )
+        elif is_confirmed:
             yield "a quorum, which includes the leader, has now confirmed its leadership"
         else:
             yield "the read still waits for a quorum"

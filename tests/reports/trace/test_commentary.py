@@ -55,6 +55,11 @@ def story(start: str, commands: str) -> str:
         (LEASE, "read 1 7, read 2 8, read 3 9", "considers its lease valid"),
         (ELECTED, "without ReadIndex quorum check, read 1 7", "does not confirm its leadership"),
         (
+            "cluster 1 2 3 learners=4, campaign 1, settle",
+            "without only voters confirm the leader, read 1 7, deliver 1->4, deliver 4->1",
+            "counts the learner n4 like a voter",
+        ),
+        (
             ELECTED,
             "propose 2 a, settle",
             "n2 .*forwards the request to n1(\n.*)+\nn2 .*write of a has succeeded",
