@@ -117,5 +117,5 @@ exercises:
   - en: A removed member receives no heartbeats and starts elections. How can the others avoid being disrupted? See thesis 4.2.3.
     zh: 被移除的成员收不到心跳，于是发起选举。其他成员怎样避免受到干扰？参见博士论文 4.2.3。
 notes:
-  en: The paper describes only joint consensus. Single-server changes come from the thesis. The last lesson shows a bug in joint consensus.
-  zh: 论文只描述了联合共识，单成员变更出自博士论文。最后一课演示联合共识中的一个缺陷。
+  en: The paper describes only joint consensus. Single-server changes come from the thesis. Lesson 20 shows a bug in joint consensus.
+  zh: 论文只描述了联合共识，单成员变更出自博士论文。第 20 课演示联合共识中的一个缺陷。

@@ -103,6 +103,9 @@ UNTESTED = {
     ("fencing", 2): "the core has no locks",
     ("fencing", 4): "the core has no locks",
     ("two", 4): "arithmetic",
+    ("shipped-bugs", 1): "announces stage 4",
+    ("shipped-bugs", 5): "announces stage 6",
+    ("shipped-bugs", 7): "announces stages 8 and 9",
 }
 
 
