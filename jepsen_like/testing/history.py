@@ -228,7 +228,8 @@ class History:
                 or an excerpt of them if the model is a class and there are more than 15.
             ValueError: No result could have been wrong, for example because every read or every write has
                 failed; a simulated test discards such a run. Or the model lacks a recorded operation, or it
-                cannot explain the history and depends on the time or on randomness.
+                cannot explain the history and depends on the time or on randomness, or it changes a
+                container that is a class attribute.
             RuntimeError: The search reached its limits without a verdict. For a class, the message shows the
                 first call that it could not explain.
         """
@@ -570,6 +571,8 @@ class _ClassModel:
         self.why_unsuitable = ""
         #: The instance before any call. Calls run only on copies.
         self._initial = factory()
+        #: Copying an instance does not copy these, so no call may change them.
+        self._class_containers = _class_containers(self._initial)
         #: The calls that ``add_call`` has stored.
         self._calls: list[_Call] = []
         #: For each distinct call, the index of the first one that equals it.
@@ -743,12 +746,23 @@ class _ClassModel:
             self.errors[type(error)] = self.last_error
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return original if operation.outcome == "info" else IMPOSSIBLE
+        finally:
+            self._require_unchanged_class(call)
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
             return IMPOSSIBLE
         is_query = self.is_read_only(operation)
         if is_query:  # it cannot change the instance, so skip the cost of hashing and comparing the copy
             return original
         return self._wrap_and_deduplicate(instance, original=original)
+
+    def _require_unchanged_class(self, call: _Call) -> None:
+        """Raise ``ValueError`` if a call has changed a container of the class. No search can undo that."""
+        for name, container, initial_text in self._class_containers:
+            if repr(container) != initial_text:
+                raise ValueError(
+                    f"{self.name}.{call.name} changes the class attribute {name}, which all instances share: "
+                    f"assign self.{name} in __init__"
+                )
 
     def _wrap_and_deduplicate(self, instance: object, *, original: _HashableInstance) -> _HashableInstance:
         """Wrap an instance that a call has just run on. Reuse the wrapper of an equal one, to save memory.
@@ -791,6 +805,18 @@ class _ClassModel:
     def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
         """Return False, because any method of an arbitrary class may observe the effect of any other."""
         return False
+
+
+def _class_containers(instance: object) -> list[tuple[str, object, str]]:
+    """Return the name, the value and the repr of each mutable container in a model's class and its bases."""
+    if isinstance(instance, StateMachine):  # each instance has its own copy of a field's default
+        return []
+    return [
+        (name, value, repr(value))
+        for cls in type(instance).__mro__
+        for name, value in vars(cls).items()
+        if isinstance(value, list | dict | set | deque) and not name.startswith("__")
+    ]
 
 
 def _create_copier(original: _HashableInstance) -> Callable[[], Any]:

@@ -566,6 +566,32 @@ def test_class_in_a_file_is_the_model(
     assert found[0] == expected and reason in found[1], found
 
 
+QUEUES = """
+class Shared:
+    items = []
+    limits = [10]
+    def push(self, item): self.items.append(min(item, *self.limits))
+    def pop(self): return self.items.pop(0)
+class Derived(Shared): pass
+class Own(Shared):
+    def __init__(self): self.items = []
+"""
+
+
+@pytest.mark.parametrize(("name", "expected", "reason"), [
+    ("Shared", "unknown", "Shared.push changes the class attribute items"),
+    ("Derived", "unknown", "Derived.push changes the class attribute items"),
+    ("Own", "invalid", "cannot linearize the pop"),
+])  # fmt: skip
+def test_model_that_changes_a_class_attribute_gives_no_verdict(
+    check: Check, tmp_path: Path, name: str, expected: str, reason: str
+) -> None:
+    (tmp_path / "queues.py").write_text(QUEUES)
+    popped_twice = [*done("push", 1), *done("pop", 1, invoked="nil") * 2]
+    found = check(written(popped_twice), "--model", f"{tmp_path}/queues.py:{name}")
+    assert found[0] == expected and reason in found[1], found
+
+
 def test_lock_of_the_guide_has_the_output_that_it_shows(tmp_path: Path) -> None:
     section = (ROOT / "docs/histories.md").read_text().partition("## Use your own model")[2]
     events, model, _, shown = re.findall(r"(?s)```\w+\n(.*?)```", section)[:4]
