@@ -21,6 +21,7 @@ from ..checkers.verdict import Budget, Limits, Verdict
 from ..history.edn import Map, parse
 from ..history.format import History, Operation, Response, Term, Txn
 from ..history.timeline import describe
+from ..workloads.user import require_assertions
 from .history import _NO_DEPENDENT_CALL, _Call, _ClassModel, _probable_readers, _rejected_writers
 
 #: These exceptions indicate a bug in the model rather than a call that it forbids.
@@ -30,6 +31,7 @@ _MODEL_BUGS: Final = (NameError, AttributeError, TypeError, ImportError, NotImpl
 def load_model(spec: str) -> Callable[[], object]:
     """Return the class that ``FILE.py:CLASS`` names. Raise ``ValueError`` unless it can be instantiated."""
     file, _, name = spec.rpartition(":")
+    require_assertions(file)
     try:
         factory: Callable[[], object] = getattr(import_file(file), name)
         factory()

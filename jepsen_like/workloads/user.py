@@ -89,12 +89,19 @@ def neighbor_sources(file: str) -> dict[str, bytes]:
     return {path.relative_to(directory).as_posix(): path.read_bytes() for path in paths}
 
 
+def require_assertions(file: str) -> None:
+    """Raise ``ValueError`` if Python would skip the ``assert`` statements, and so the checks, of a file."""
+    if not __debug__:
+        raise ValueError(f"Python would skip the assertions of {file}: unset PYTHONOPTIMIZE, and omit -O")
+
+
 def load_workload(file: str) -> ModuleType:
     """Load a workload file.
 
     Raises:
         ValueError: The file cannot be loaded or lacks a required function.
     """
+    require_assertions(file)
     path = Path(file)
     name = f"tercet_workload_{path.stem}"
     spec = spec_from_file_location(name, path)

@@ -1,5 +1,6 @@
 """Campaigns run the hooks of a user's workload file, and report their failures."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.user import neighbor_sources
+from tercet.net.common.python_command import python_command
 from tercet.sim.faults.kind import Fault
 
 from tests.support.paths import ROOT
@@ -186,3 +188,18 @@ def test_file_uses_its_neighbors_and_the_standard_library_deterministically(tmp_
     assert outcome.outcomes["check"].ok == 1
     assert run_plan(plan)[1].history == record.history
     assert neighbor_sources(str(file)) == {"shop/stock.py": b"setups = 0"}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("arguments", [
+    ("campaign", "run", "--workload", str(BANK), "--seeds", "1..1", "--nodes", "1", "--seconds", "0.1"),
+    ("check", "--model", "lock.py:Lock", "lock.jsonl"),
+], ids=["workload", "model"])  # fmt: skip
+def test_file_is_rejected_if_python_skips_assertions(
+    arguments: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONOPTIMIZE", "1")
+    (tmp_path / "lock.py").write_text("class Lock: pass")
+    command = python_command("-m", "tercet", *arguments)
+    found = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert found.returncode == 2 and "PYTHONOPTIMIZE" in found.stderr
