@@ -99,7 +99,7 @@ def load_workload(file: str) -> ModuleType:
     """Load a workload file.
 
     Raises:
-        ValueError: The file cannot be loaded or lacks a required function.
+        ValueError: The file cannot be loaded, lacks a required function, or has invalid ``machines``.
     """
     require_assertions(file)
     path = Path(file)
@@ -115,6 +115,7 @@ def load_workload(file: str) -> ModuleType:
     except (Exception, SystemExit) as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
     _require_functions(file, module)
+    _require_machines(file, module)
     return module
 
 
@@ -126,6 +127,15 @@ def _require_functions(file: str, module: ModuleType) -> None:
     for name in ("check_operations", "faults"):
         if inspect.iscoroutinefunction(getattr(module, name, None)):
             raise ValueError(f"{file}: {name} must not be async")
+
+
+def _require_machines(file: str, module: ModuleType) -> None:
+    """Raise ``ValueError`` unless members can load the file's ``machines``."""
+    try:
+        for machine in getattr(module, "machines", ()):
+            definition_of(machine)
+    except Exception as error:
+        raise ValueError(f"{file}: machines must be a tuple of valid state machines: {error}") from error
 
 
 def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:

@@ -155,6 +155,18 @@ def test_mistake_in_the_faults_is_a_usage_error(result: str, message: str, tmp_p
     assert found.exit_code == 2 and message in found.output
 
 
+@pytest.mark.parametrize(("machines", "message"), [
+    ("(int,)", "expected a subclass of tercet.StateMachine"),
+    ("tercet.StateMachine", "not iterable"),
+])  # fmt: skip
+def test_mistake_in_the_machines_is_a_usage_error(machines: str, message: str, tmp_path: Path) -> None:
+    file = tmp_path / "typo.py"
+    file.write_text(f"{BANK.read_text()}\nmachines = {machines}\n")
+    options = ["--workload", str(file), "--seeds", "1..1", "--jobs", "1", "--folder", str(tmp_path / "runs")]
+    found = CliRunner().invoke(campaign, ["run", *options])
+    assert found.exit_code == 2 and message in found.output
+
+
 ORDINARY_PROGRAM = """
 import asyncio, logging, random, time, uuid
 import tercet, trio
