@@ -6,7 +6,8 @@ The file must define two async functions, ``client(db, rng)`` and ``check(db)``.
 directory, are reloaded for every run, so runs share no state.
 
 A failed assertion is recorded with its operation as an anomaly. Any other exception, except a
-``TercetError``, is a *mistake*: a bug in the workload, which says nothing about the system.
+``TercetError``, is a *mistake*: a bug in the workload, which says nothing about the system. So is a
+``StateMachineError``, which reports a bug in one of the file's ``machines``.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.errors import StateMachineError
 from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
@@ -260,7 +262,11 @@ class UserWorkload:
         operation = Operation(context.number, name, 0)
 
         async def act() -> str | None:
-            result = await call()
+            try:
+                result = await call()
+            except StateMachineError as error:  # the recorder would take it for an ordinary rejection
+                self._record_mistake(name, context.number, context.now(), error)
+                raise
             if name == "check" and result is not None:  # False or a description must not count as a pass
                 raise TypeError(f"check returned {result!r}: use assert, and return nothing")
             return None if result is None else str(result)
@@ -281,7 +287,8 @@ def _unexpected_errors(error: BaseException) -> list[BaseException]:
     """Return the error, or the errors that a nursery has grouped, without those that faults cause."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for inner in error.exceptions for leaf in _unexpected_errors(inner)]
-    return [] if isinstance(error, TercetError) else [error]
+    is_caused_by_faults = isinstance(error, TercetError) and not isinstance(error, StateMachineError)
+    return [] if is_caused_by_faults else [error]
 
 
 def _describe_error(file: str, error: BaseException) -> str:

@@ -136,6 +136,30 @@ def test_mistake_in_a_hook_is_named(
     assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason
 
 
+COMMAND_WITH_A_TYPO = """
+class Counter(tercet.StateMachine):
+    @tercet.command
+    def add(self) -> None:
+        totl += 1
+machines = (Counter,)
+transfer = client
+del check_operations
+async def client(db, rng):
+    await (db.call(Counter.add) if rng.random() < 0.5 else transfer(db, rng))
+"""
+
+
+def test_bug_in_a_command_is_a_mistake_although_other_calls_succeed(tmp_path: Path) -> None:
+    file = tmp_path / "wrong.py"
+    file.write_text(f"{BANK.read_text()}\n{COMMAND_WITH_A_TYPO}")
+    plan = seeded_plan(
+        seed=1, pause_ms=50, nodes=1, seconds=0.5, clients=1, workloads=(str(file),), schedule=()
+    )
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "unknown", outcome.reason
+    assert "client() raised StateMachineError" in outcome.reason
+
+
 @pytest.mark.parametrize(("result", "message"), [
     ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "unknown host 'n9'"),
     ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "did you mean leader"),
