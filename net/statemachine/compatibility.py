@@ -283,8 +283,19 @@ def _argument_problem(incoming: Schema, active: Schema) -> str:
         if command in incoming.commands:
             declared = incoming.commands[command].with_conversions_after(active.version)
             problem = enum_problem(command, sent, declared)
+            problem = problem or _renamed_parameter_problem(command, sent, declared)
             if problem:
                 return f"callers may still have the active class, whose argument {problem}"
+    return ""
+
+
+def _renamed_parameter_problem(command: str, sent: Shape, declared: Shape) -> str:
+    """Compare the enums of each parameter that has a new name, which callers still reach by position."""
+    new_parameters = _parameters_by_name(declared)
+    for (name, old), new in zip(_parameters_by_name(sent).items(), new_parameters.values(), strict=False):
+        problem = enum_problem(f"{command}.{name}", old, new)
+        if problem and name not in new_parameters:
+            return problem
     return ""
 
 

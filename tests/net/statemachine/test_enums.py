@@ -171,3 +171,14 @@ def test_schema_of_an_earlier_build_loads_and_gains_the_names(place: str) -> Non
     deploy(harness, current.machine)
     assert REMEDY in harness.why_unreadable(Store(place, INSERTED).machine)
     assert current.read(harness, earlier) == [OLD.value]
+
+
+def test_enum_in_a_renamed_parameter_is_compared() -> None:
+    def shop(typed: Typed, function: Any, parameter: str) -> Any:
+        function.__name__ = "mark"
+        function.__annotations__ = {parameter: typed.kind}
+        return release({}, mark=tercet.command(function))
+
+    harness = Harness(shop(OLD, lambda self, state: None, "state"))
+    assert REMEDY in harness.deploy(shop(INSERTED, lambda self, status: None, "status"))
+    deploy(harness, shop(OLD, lambda self, status: None, "status"))
