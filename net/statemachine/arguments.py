@@ -16,8 +16,10 @@ from .codec import (
     check_round_trip,
     check_times,
     component_types,
+    fill_defaults,
     has_times,
     map_fields,
+    reject_omitted_defaults,
     to_json,
 )
 from .hints import method_types, signature
@@ -73,8 +75,8 @@ def encode_arguments(
 
     Args:
         args, named: The positional and the keyword arguments of the call, without ``self``.
-        for_timer: Include the unset fields of Pydantic models, because a later class with other defaults may
-            run the timer. The models are then not validated here.
+        for_timer: Include all defaults of attributes, because a later class with other defaults may run the
+            timer. Pydantic models are then not validated here.
         sort_sets: Produce the same text in every process, so that the cluster can compare a retry with the
             first call that had its idempotency key. This cannot be combined with ``for_timer``.
 
@@ -98,6 +100,9 @@ def encode_arguments(
     encode: Callable[[Any], bytes] = to_json if for_timer else arguments_to_json
     for name, value in by_name.items():
         if type(value) not in EXACT_IN_JSON:
+            if for_timer:
+                _check_storable_type(function, name)
+                fill_defaults(value)
             _check_argument(function, name, value, encode, validate=not for_timer)
     # The order of a set does not matter for the checks above, so only the final encoding sorts.
     if sort_sets:
@@ -142,6 +147,12 @@ def _arguments_by_name(
 def _parameter_names(function: Callable[..., Any]) -> list[str]:
     """Return the names of the parameters of a method, without ``self``."""
     return list(signature(function).parameters)[1:]
+
+
+@cache
+def _check_storable_type(function: Callable[..., Any], name: str) -> None:
+    """Raise ``TypeError`` if the encoding of the parameter ``name`` would omit defaults."""
+    reject_omitted_defaults(method_types(function).get(name, Any))
 
 
 @cache

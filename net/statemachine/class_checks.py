@@ -26,7 +26,7 @@ from uuid import UUID
 
 import msgspec
 
-from .codec import FROZEN_DICT, field_names, is_record_class
+from .codec import FROZEN_DICT, field_names, is_record_class, reject_omitted_defaults
 from .declare import Field, Method
 from .hints import check_resolved, signature
 from .models import create_decoder
@@ -330,9 +330,10 @@ def _declared_or_emitted_classes(machine: type) -> tuple[type, ...]:
 
 
 def _check_event_is_json(machine: type, event_class: type) -> None:
-    """Raise ``TypeError`` if a class of event contains a type for which no JSON decoder can be created."""
+    """Raise ``TypeError`` if a class of event contains a type that cannot be stored as JSON."""
     try:
         create_decoder(msgspec.json.Decoder, event_class)
+        reject_omitted_defaults(event_class)
     except TypeError as problem:
         text = f"the event {event_class.__name__} cannot be sent as JSON: {problem}"
         raise TypeError(f"{machine.__name__}: {text}") from None

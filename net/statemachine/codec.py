@@ -14,7 +14,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Collection, Hashable, Iterator
 from copy import copy
-from dataclasses import fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass
 from datetime import datetime, time, timezone, tzinfo
 from enum import Enum
 from functools import cached_property, lru_cache, partial
@@ -111,6 +111,7 @@ class Codec:
 
     __slots__ = (
         "_decode_with_validators",
+        "_has_defaults_without_init",
         "_has_only_constraints",
         "_may_have_extra_attributes",
         "_may_have_times",
@@ -132,6 +133,7 @@ class Codec:
             create_decoder(msgspec.msgpack.Decoder, annotation, validate=True) if self.has_models else None
         )
         self._has_only_constraints = has_only_constraints(annotation)
+        self._has_defaults_without_init = any(map(_has_default_without_init, component_types(annotation)))
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._may_have_extra_attributes = any(
             _accepts_extra_attributes(part) for part in component_types(annotation)
@@ -153,6 +155,8 @@ class Codec:
             previous: The stored value that it replaces. Only ``conversion.StampedCodec`` uses this.
         """
         try:
+            if self._has_defaults_without_init:
+                fill_defaults(value)
             data = encode(value)
             has_unencoded_attributes = self._may_have_extra_attributes and _has_non_field_attributes(value)
         except _MSGSPEC_ERRORS as problem:
@@ -201,6 +205,32 @@ def _accepts_extra_attributes(info: types.Type) -> bool:
         return False
     cls = get_origin(info.cls) or info.cls  # ``Box`` for ``Box[int]``
     return bool(cls.__dictoffset__)  # CPython sets this to 0 if instances have no ``__dict__``
+
+
+def _has_default_without_init(info: types.Type) -> bool:
+    """Return whether a type is a dataclass with a ``field(default=..., init=False)``.
+
+    Such a default stays in the class, so msgspec does not encode it.
+    """
+    if not isinstance(info, types.DataclassType):
+        return False
+    cls: Any = get_origin(info.cls) or info.cls  # ``Box`` for ``Box[int]``
+    return is_dataclass(cls) and any(not field.init and field.default is not MISSING for field in fields(cls))
+
+
+def reject_omitted_defaults(annotation: Any) -> None:
+    """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``.
+
+    Such a Struct does not store an attribute that equals its default. If a later class had another default,
+    the stored value would silently be read as that one.
+    """
+    for part in component_types(annotation):
+        # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
+        cls = getattr(part, "cls", None)
+        cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
+        config = getattr(cls, "__struct_config__", None)
+        if config is not None and config.omit_defaults:
+            raise TypeError("with omit_defaults=True, a new default would change the stored values")
 
 
 def has_times(annotation: Any) -> bool:
@@ -613,11 +643,11 @@ def fill_defaults(value: Any) -> None:
 
     Suppose that ``Order`` gains ``note: str = ""`` after an order was stored. The decoded order only inherits
     ``note`` from its class. msgspec encodes just the attributes that an instance has itself, so without this
-    function, a result with that order would lack ``note``.
+    function, a result with that order would lack ``note``. The same holds for a field with ``init=False``.
     """
     for record in _irregular_records(value):
         names = field_names(record) or ()
-        if is_dataclass(record) and len(vars(record)) < len(names):
+        if is_dataclass(record) and not vars(record).keys() >= set(names):
             for name, field_value in zip(names, _field_values(names, record), strict=True):
                 object.__setattr__(record, name, field_value)  # also works on a frozen class
 

@@ -30,6 +30,7 @@ from .codec import (
     component_types,
     fill_defaults,
     has_times,
+    reject_omitted_defaults,
     to_json,
 )
 from .compatibility import Candidate
@@ -636,7 +637,7 @@ class Definition:
             raise TypeError("declare its key and value, as in tercet.Table[str, int]")
         key_type, value_type = get_args(annotation)
         self.tables[name] = ItemCodec(key_type, value_type, name=where, group=f"{self.name}.{name}")
-        _reject_omitted_defaults(value_type)
+        reject_omitted_defaults(value_type)
 
     def _add_scalar(self, name: str, annotation: Any, default: Any, where: str) -> None:
         """Register a field that is stored whole in one row. ``where`` names it in error messages."""
@@ -644,7 +645,7 @@ class Definition:
         encoded_default = codec.encode(default)
         codec.decode(encoded_default)  # raises if the initial value has another type
         self.scalars[name] = Scalar(row=name.encode(), codec=codec, default=encoded_default)
-        _reject_omitted_defaults(annotation)
+        reject_omitted_defaults(annotation)
 
     def candidate(self, writes_max: int) -> Candidate:
         """Return the description of this class that a member announces to the leader.
@@ -700,21 +701,6 @@ def _is_record_or_enum(kind: Any) -> bool:
         return False
     description = type_info(kind)
     return hasattr(description, "fields") or isinstance(description, types.EnumType)
-
-
-def _reject_omitted_defaults(annotation: Any) -> None:
-    """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``.
-
-    Such a Struct does not store an attribute that equals its default. If a later class had another default,
-    the stored value would silently be read as that one.
-    """
-    for part in component_types(annotation):
-        # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
-        cls = getattr(part, "cls", None)
-        cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
-        config = getattr(cls, "__struct_config__", None)
-        if config is not None and config.omit_defaults:
-            raise TypeError("with omit_defaults=True, a new default would change the stored values")
 
 
 def _is_json_object(arguments: str) -> bool:
