@@ -40,7 +40,8 @@ from .schema import (
 
 #: Length of the hash that follows the database.
 HASH_BYTES: Final = 32
-_SECTOR = 512  # a database is a multiple of this size, so a remainder indicates a hash
+#: A database is a multiple of this size, so a remainder indicates a hash.
+SECTOR_BYTES: Final = 512
 _ENTRIES_PER_STEP = 1000
 _UNHASHED = (VERSIONS, BUILD, CLUSTER_ID)  # prefixes of bucket names
 _UNHASHED_META_KEYS = (b"consistent_index", b"term", b"storageVersion")
@@ -277,4 +278,4 @@ class DatabaseHash:
 
 def has_hash(size: int) -> bool:
     """Return whether a file of this size ends in a hash, by etcd's rule."""
-    return size % _SECTOR == HASH_BYTES
+    return size % SECTOR_BYTES == HASH_BYTES

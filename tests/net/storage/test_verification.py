@@ -18,6 +18,7 @@ import pytest
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.errors import Corruption
+from tercet.core.etcd.snapshot import HASH_BYTES
 from tercet.core.machine import Machine
 from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET, encode_gone
@@ -194,3 +195,22 @@ def test_snapshot_status_rejects_a_damaged_backup(
     path.write_bytes(export(tmp_path / "backend").replace(b"http://n1", b"http://o1"))
     assert run_program(ETCDUTL, ["snapshot", "status", str(path)], {}) == 1
     assert "checksum does not match" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("missing_bytes", "status", "message"),
+    [(1, 1, "it is truncated"), (HASH_BYTES, 0, "was not verified"), (HASH_BYTES + 1, 1, "Error")],
+)
+def test_snapshot_status_reports_a_truncated_backup(
+    tmp_path: Path,
+    rows: list[tuple[str, bytes, bytes]],
+    capfd: pytest.CaptureFixture[str],
+    missing_bytes: int,
+    status: int,
+    message: str,
+) -> None:
+    create(tmp_path / "backend", rows).close()
+    path = tmp_path / "backup"
+    path.write_bytes(export(tmp_path / "backend")[:-missing_bytes])
+    assert run_program(ETCDUTL, ["snapshot", "status", str(path)], {}) == status
+    assert message in capfd.readouterr().err

@@ -113,17 +113,22 @@ def status(context: Context) -> None:
     """Run ``snapshot status``, which verifies the file's checksum and scans every entry."""
     context.require(len(context.arguments) == 1, "snapshot status requires exactly one argument")
     printer = context.printer
-    from tercet.core.etcd.snapshot import Import, has_hash, snapshot_status
+    from tercet.core.etcd.snapshot import SECTOR_BYTES, Import, has_hash, snapshot_status
 
     from ..backend_export import as_snapshot
     from ..files import opened, verify_checksum
 
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
-        if has_hash(size):  # the database of an etcd member has none
+        if has_hash(size):
             verify_checksum(read, size, progress=lambda _: None)
         summary = snapshot_status(read, size)
         source = Import(read, size)
         machines = _machines(source)
+    if not has_hash(size):
+        if size % SECTOR_BYTES:
+            raise Failure(ERROR, "the snapshot has an incomplete end: it is truncated. Use another one")
+        # The database of an etcd member has no checksum either.
+        log("warn", "the file has no checksum, so it was not verified; if it is a backup, it is truncated")
     # JSON output is one object, which includes the state machines. Other formats list them afterwards.
     if printer.format == "json":
         printer.show("db_status", summary, *machines)
