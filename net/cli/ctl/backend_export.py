@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from struct import Struct as Layout
 from typing import Final
 
 from tercet.core import __version__
@@ -32,6 +33,8 @@ _CHUNK_BYTES: Final = 1 << 20
 #: LMDB's magic number, which follows the 16-byte header of the first page.
 _LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, "little")
 _LMDB_HEADER_BYTES: Final = 16
+#: The page size and the number of the commit, in each of the first two pages, which hold LMDB's roots.
+_LMDB_ROOT: Final = Layout("<40xI100xQ")
 _LISTED_KEYS_MAX: Final = 20
 
 
@@ -105,8 +108,23 @@ def _export_chunks(path: str, allow_damaged: bool, directory: str | None) -> Ite
 @contextmanager
 def _verified(path: str) -> Iterator[RealBackend]:
     with closing(RealBackend(path, DiskThreads(1), read_only=True)) as backend:
+        _check_commit_numbers(path)
         verify_backend(backend)
         yield backend
+
+
+def _check_commit_numbers(path: str) -> None:
+    """Raise ``Corruption`` unless the two roots of a file that LMDB has opened are consecutive commits.
+
+    The numbers have no checksum, and a damaged one can select the previous commit, whose rows are intact.
+    A member then replays its WAL, but an export would lack the last writes.
+    """
+    with open(path, "rb") as file:
+        page_bytes, first = _LMDB_ROOT.unpack(file.read(_LMDB_ROOT.size))
+        file.seek(page_bytes)
+        _, second = _LMDB_ROOT.unpack(file.read(_LMDB_ROOT.size))
+    if abs(first - second) > 1:
+        raise Corruption(f"the database {path} is damaged: its last two commits are {first} and {second}")
 
 
 @contextmanager
@@ -125,6 +143,10 @@ def _salvaged(path: str, directory: str | None) -> Iterator[RealBackend]:
         closing(RealBackend(os.path.join(temporary, "backend"), DiskThreads(1))) as copy,
     ):
         with closing(RealBackend(path, DiskThreads(1), record_damage, read_only=True)) as original:
+            try:
+                _check_commit_numbers(path)
+            except Corruption as problem:
+                write_error(f"The last writes may be missing, because {problem}\n")
             copy.commit_now(_readable_rows(original))
         _report_damage(damaged, copy)
         yield copy

@@ -5,6 +5,7 @@ These tests change only keys and values, never the sizes and offsets that LMDB f
 
 from __future__ import annotations
 
+import mmap
 import re
 import shutil
 from collections.abc import Iterable, Iterator
@@ -214,3 +215,18 @@ def test_snapshot_status_reports_a_truncated_backup(
     path.write_bytes(export(tmp_path / "backend")[:-missing_bytes])
     assert run_program(ETCDUTL, ["snapshot", "status", str(path)], {}) == status
     assert message in capfd.readouterr().err
+
+
+def test_export_does_not_take_the_previous_commit_for_the_last(
+    tmp_path: Path, rows: list[tuple[str, bytes, bytes]], capfd: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "backend"
+    with closing(create(path, rows)) as backend:
+        backend.commit_now([("machine", b"shop\0last", b"last order")])
+    assert b"last order" in export(path)
+    number_of_first_commit = mmap.PAGESIZE + 144
+    with flipped(path, [number_of_first_commit], 0x80):
+        with pytest.raises(Failure, match="is damaged"):
+            export(path)
+        assert export(path, allow_damaged=True)
+    assert "last writes may be missing" in capfd.readouterr().err
