@@ -300,6 +300,36 @@ def test_default_options_retry_for_about_two_hours() -> None:
     assert bench.rows.failed and 1.75 < bench.now / 3600 < 2.7
 
 
+def test_outage_of_an_hour_fails_no_job_and_the_backlog_drains_within_15_minutes() -> None:
+    bench = Bench()
+    bench.fill(jobs=30, workers=3, slots=5)
+    while bench.rows.jobs:
+        bench.now = max(bench.now, min(job.since for job in bench.rows.jobs.values()))
+        bench.dispatch()
+        for attempt in bench.rows.attempts:
+            bench.scheduler().end_attempt(*attempt, Ending.FAILED if bench.now < 3600 else Ending.FINISHED)
+        assert not bench.rows.failed and bench.now <= 3600 + 15 * 60
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_jobs_of_killed_workers_all_run_again_and_block_no_other_retry(workers: int) -> None:
+    bench = Bench()
+    bench.fill(jobs=30, workers=workers, slots=60 // workers)
+    bench.dispatch()
+    for worker in [*range(workers)] * 2:
+        bench.dispatch(worker)
+        bench.fill(jobs=0, workers=workers, slots=60 // workers)
+        bench.now += 15
+        bench.dispatch()
+        assert bench.rows.counts()["running"] == 30
+    bench.scheduler().add(99, "", 0, 0, "", "")
+    bench.dispatch()
+    bench.scheduler().end_attempt(*max(bench.rows.attempts, key=lambda attempt: attempt[1]), Ending.FAILED)
+    bench.now += 2
+    bench.dispatch()
+    assert (bench.rows.jobs[99].state, bench.rows.jobs[99].attempts) == ("running", 2)
+
+
 def test_job_that_kills_its_workers_fails_alone() -> None:
     bench = Bench(max_attempts=10)
     bench.fill(jobs=24, workers=3, slots=10)

@@ -89,6 +89,40 @@ def test_dispatch_does_not_read_the_backlog(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(reads) < 25 and list(stored(leader).keys_in("running")) == [0, 2]
 
 
+def test_higher_group_limit_starts_jobs_in_the_same_entry() -> None:
+    class Tenants(Queue, name="queue"):
+        @tercet.command
+        def set_limit(self, group: str, limit: int) -> None:
+            self.jobs.set_group_limit(group, limit)
+
+    leader = Harness(Tenants)
+    join(leader, slots=9)
+    leader.call("add", list(range(9)), "", 0, 0, "g")
+    assert list(stored(leader).keys_in("running")) == [0]
+    leader.call("set_limit", "g", 4)
+    assert list(stored(leader).keys_in("running")) == [0, 1, 2, 3]
+
+
+def test_timer_that_waits_for_space_delays_no_job() -> None:
+    class Reports(Queue, name="queue"):
+        @tercet.command
+        def schedule(self) -> None:
+            self.set_timer("report", 1, self.store_report)
+
+        @tercet.command
+        def store_report(self) -> None:
+            self.results[0] = "x" * 1000
+
+    leader = Harness(Reports)
+    join(leader)
+    leader.call("schedule")
+    leader.call("add", [1], "", 0, 5)
+    leader.room = 0
+    leader.time += 5
+    leader.run()
+    assert list(stored(leader).keys_in("running")) == [1] and leader.call("read") == {}
+
+
 def test_only_workers_that_can_read_the_values_get_jobs() -> None:
     leader = Harness(Euros)
     join(leader, 1, slots=9)

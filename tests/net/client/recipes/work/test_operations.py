@@ -10,6 +10,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.machines_pb2 import ResetTimeRequest
 from tercet.sim.faults.operator import LOGIN, call_unary
 
 from tests.support.net.client.interruptions import restore_snapshot, save_snapshot
@@ -73,6 +74,31 @@ def test_import_shifts_due_times() -> None:
             await wait_for_counts(db, 5, ready=1)
 
     with_cluster(main, options=options(Queue))
+
+
+def test_import_keeps_the_due_time_of_a_job_that_was_added_after_a_reset() -> None:
+    exports = []
+
+    async def export_after_reset(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db:
+            with world.skew(world.members[0], 86_400):
+                await trio.sleep(5)
+                await db.call(Queue.cancel, 1)
+            await trio.sleep(5)
+            await db._client.call("/tercetpb.Machines/ResetTime", ResetTimeRequest(), bytes)
+            await db.call(Queue.add, [1], delay=20)
+            exports.append((await export(db, "queue"), (await db.call(Queue.status, 1)).since))
+
+    async def import_elsewhere(world: tercet.SimulatedWorld) -> None:
+        [((header, rows), due)] = exports
+        async with tercet.connect() as db:
+            await db.call(Queue.counts)
+            await send_rows(db, importing(header, "queue", replace=True, time_shift=header.time_shift), rows)
+            assert (await db.call(Queue.status, 1)).since == pytest.approx(due, abs=0.001)
+            await wait_for_counts(db, 40, ready=1)
+
+    for main in (export_after_reset, import_elsewhere):
+        tercet.SimulatedWorld(1, members=1, machines=[Queue]).run(main)
 
 
 def test_import_rejects_a_malformed_job() -> None:

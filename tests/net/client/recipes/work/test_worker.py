@@ -17,7 +17,7 @@ import tercet
 from tercet import Attempt, Client, SimulatedWorld
 from tercet.core.wire.proto.machines_pb2 import ResetTimeRequest
 
-from tests.support.net.statemachine.jobs import Queue, wait_for_counts
+from tests.support.net.statemachine.jobs import Cents, Euros, Price, Queue, wait_for_counts
 
 
 def run(scenario: Callable[[SimulatedWorld, Client], Awaitable[None]], members: int = 1) -> None:
@@ -244,6 +244,57 @@ def test_worker_joins_again_after_an_outage() -> None:
     run(scenario)
 
 
+def test_outage_in_the_last_command_uses_an_attempt_and_stores_one_result() -> None:
+    attempts = []
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        attempts.append(held.attempt)
+        await trio.sleep(1)
+        await db.call(Queue.finish, key, "done", held=held)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        async with tercet.connect(timeout=2) as own, own.work(Queue.jobs, task, own, slots=1, ttl=30):
+            await db.call(Queue.add, [1])
+            await trio.sleep(0.5)
+            with world.crash(world.members[0]):
+                await trio.sleep(4)
+            await wait_for_counts(db, 10, jobs=0)
+        assert attempts == [1, 2] and await db.call(Queue.read) == {1: "done"}
+
+    run(scenario)
+
+
+@pytest.mark.costly
+def test_rollout_with_a_conversion_gives_each_worker_only_values_of_its_class() -> None:
+    done: dict[type[Euros], dict[int, int]] = {Euros: {}, Cents: {}}
+
+    async def task(machine: type[Euros], key: int, value: Price, held: Attempt) -> None:
+        await trio.sleep(0.5)
+        done[machine][key] = value.amount
+
+    async def work(machine: type[Euros]) -> None:
+        async with tercet.connect() as db, db.work(machine.jobs, task, machine, slots=1, ttl=30):
+            await trio.sleep_forever()
+
+    async def main(world: SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await db.call(Euros.add, list(range(1, 41)))
+            world.host("old").start(work, Euros)
+            world.host("new").start(work, Cents)
+            await trio.sleep(2)
+            assert done[Euros] and not done[Cents]
+            await world.deploy(Cents)
+            deadline = world.now + 30
+            while errors := await db.call(Cents.errors):  # a failed job would stay
+                assert world.now < deadline, errors
+                await trio.sleep(1)
+        assert done[Cents] and sorted([*done[Euros], *done[Cents]]) == list(range(1, 41))
+        assert all(amount == key for key, amount in done[Euros].items())
+        assert all(amount == key * 100 for key, amount in done[Cents].items())
+
+    SimulatedWorld(1, members=3, machines=[Euros]).run(main)
+
+
 def test_status_in_a_query_has_the_unix_time_after_a_reset() -> None:
     async def scenario(world: SimulatedWorld, db: Client) -> None:
         with world.skew(world.members[0], 86_400):
@@ -319,6 +370,29 @@ def test_only_an_uncancelled_asyncio_task_finishes_its_job(cancels_main: bool) -
         assert await db.call(Queue.read) == {1: "done"}
 
     run(scenario)
+
+
+def test_asyncio_task_is_retried_after_an_error_and_cancelled_with_its_job() -> None:
+    steps = []
+
+    async def task(key: int, value: str, held: Attempt) -> None:
+        steps.append(f"attempt {held.attempt}")
+        if held.attempt == 1:
+            raise ConnectionError
+        try:
+            await asyncio.sleep(3600)
+        finally:
+            steps.append(f"lost: {held.lost}")
+
+    async def main() -> None:
+        async with tercet.connect() as db, db.work(Queue.jobs, task, slots=1):
+            await db.call(Queue.add, [1])
+            await asyncio.sleep(2)
+            await db.call(Queue.cancel, 1)
+            await asyncio.sleep(0.5)
+            assert steps == ["attempt 1", "attempt 2", "lost: True"]
+
+    run(lambda world, _: world.host("a").run(lambda: asyncio.run(main())))
 
 
 def test_asyncio_task_that_has_handled_the_error_of_a_task_group_finishes_its_job() -> None:
