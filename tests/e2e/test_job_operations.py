@@ -21,8 +21,8 @@ from tests.support.e2e.console_page import (
     visit,
 )
 from tests.support.e2e.mail_jobs import add_job_in_each_state, call_mail
-from tests.support.e2e.mail_machine import MAIL_FLAGS
-from tests.support.e2e.processes import Cluster
+from tests.support.e2e.mail_machine import DIGEST_FLAGS, MAIL_FLAGS
+from tests.support.e2e.processes import Cluster, wait_until
 from tests.support.e2e.shop_commands import ctl
 from tests.support.reports.browser import Browser
 
@@ -115,3 +115,21 @@ def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, 
 
         call_mail(member, "outbox.delete", 2)
         expect_text(page, "The cancelled task of the job 2 still has a slot on n1")
+
+
+@pytest.mark.needs("chromium")
+def test_console_confirms_the_deletion_of_a_string_key_without_its_quotes(tmp_path: Path) -> None:
+    with (
+        Cluster(tmp_path, 1, flags=["--enable-ui", *DIGEST_FLAGS]) as cluster,
+        Browser(tmp_path / "profile") as page,
+    ):
+        [member] = cluster.members
+        request = {"machine": "digests", "method": "add", "arguments": '["ann"]'}
+        wait_until("the job is added", lambda: member.http("/v3/machine/call", request))
+        visit(page, member, "machines")
+        allow_changes(page)
+        click(page, "1 ready")
+        click(page, "Delete")
+        page.type("ann")
+        click(page, "Delete")
+        expect_text(page, "0 ready")

@@ -1,10 +1,11 @@
-"""The job table of ``docs/state-machine-operations.md``, on real members."""
+"""The job table of ``docs/state-machine-operations.md``, and one with string keys, on real members."""
 
 from __future__ import annotations
 
 import tercet
 
 MAIL_FLAGS = ["--machine", f"{__file__}:Mail"]
+DIGEST_FLAGS = ["--machine", f"{__file__}:Digests"]
 
 
 class Mail(tercet.StateMachine):
@@ -17,3 +18,11 @@ class Mail(tercet.StateMachine):
     @tercet.command
     def bounce(self, key: int, error: str) -> None:
         self.outbox.fail(key, error)
+
+
+class Digests(tercet.StateMachine):
+    pending: tercet.JobTable[str, None]
+
+    @tercet.command
+    def add(self, user: str) -> None:
+        self.pending.add(user, None)

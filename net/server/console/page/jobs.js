@@ -8,6 +8,8 @@ import { session } from "./session.js";
 
 const STATES = ["scheduled", "ready", "running", "failed"];
 const LABELS_SHOWN = 10;
+// A JSON string that a user can type without its quotes: it has no escape, and no space at either end.
+const PLAIN_STRING = /^"(?!\s)([^\\]*[^\\\s])"$/;
 export const JOB_COLUMNS = ["Job", "Status", "Last error"];
 
 function unservedWarning(labels) {
@@ -54,7 +56,7 @@ function actions(machine, field, job) {
       title: "Delete this job?",
       content: h("p", {}, `This removes it from ${machine}.${field}, and cancels its task if it is running.`),
       label: "Delete",
-      confirmation: key,
+      confirmation: PLAIN_STRING.exec(key)?.[1] ?? key,
       action: `Deleting the job ${key}`,
       act: () => send("delete"),
     });
