@@ -9,7 +9,8 @@ then, and cancels the alarm. Otherwise ``faulthandler`` handles SIGALRM, and cal
 is ``_exit``. (The default action would not end the first process of a container.)
 
 An embedded member leaves SIGALRM and ``faulthandler.dump_traceback_later`` to its program. Its timer sends a
-real-time signal, for which ``faulthandler`` only prints.
+real-time signal, for which ``faulthandler`` only prints. That reads the stacks without the GIL, and can crash
+the process if other threads are running. So this timer counts a worker's CPU time, which a pause stops.
 
 Sources: timer_create(2), sigevent(3type). Only Linux has these timers.
 """
@@ -53,38 +54,45 @@ class Watchdog:
         self._seconds = seconds
         self._exits = exits
         self._running_jobs = 0
-        self._had_job_since_beat = False
-        self._is_armed = False
+        # Each of these names a timer by the worker whose CPU time it counts. None: the monotonic clock.
+        self._had_job_since_beat: set[threading.Thread | None] = set()
+        self._armed: set[threading.Thread | None] = set()
         self._lock = threading.Lock()
 
     def enter(self) -> None:
-        """Record the start of a job. Only the event loop calls this and ``leave``."""
+        """Record the start of a job. Only the event loop calls this, ``watch`` and ``leave``."""
         self._running_jobs += 1
-        self._had_job_since_beat = True
-        if not self._is_armed:
-            self._arm()
+
+    def watch(self, thread: threading.Thread) -> None:
+        """Watch a running thread that is about to get a job which has started."""
+        worker = None if self._exits else thread
+        self._had_job_since_beat.add(worker)
+        if worker not in self._armed:
+            self._arm(worker)
 
     def leave(self) -> None:
         """Record the end of a job."""
         self._running_jobs -= 1
 
-    def _arm(self) -> None:
+    def _arm(self, worker: threading.Thread | None) -> None:
         """Set a timer, and start the thread that keeps postponing it, unless that is already done."""
         with self._lock:
-            if self._is_armed:
+            if worker in self._armed:
                 return
-            self._is_armed = True
-            timer = _Timer.create(exits=self._exits)
+            self._armed.add(worker)
+            timer = _Timer.create(worker, exits=self._exits)
             if timer is None:
-                return  # this system has no such timer; ``_is_armed`` stays set, so no later job retries
+                return  # this system has no such timer; it counts as armed, so no later job retries
             timer.set(self._seconds)
             try:
-                threading.Thread(target=self._beat, args=(timer,), name="watchdog", daemon=True).start()
+                threading.Thread(
+                    target=self._beat, args=(timer, worker), name="watchdog", daemon=True
+                ).start()
             except RuntimeError:  # the process cannot start another thread; the next job retries
                 timer.delete()
-                self._is_armed = False
+                self._armed.remove(worker)
 
-    def _beat(self, timer: _Timer) -> None:
+    def _beat(self, timer: _Timer, worker: threading.Thread | None) -> None:
         """Postpone the timer at each beat, in a thread. Delete it after a whole beat without a job."""
         beat_at = time.monotonic()
         beats_after_pause = 0
@@ -103,16 +111,17 @@ class Watchdog:
                 continue
             with self._lock:
                 # Cleared before the test, so that a job which starts now either is seen or arms a new timer.
-                self._is_armed = False
-                if not (self._running_jobs or self._had_job_since_beat):
+                self._armed.remove(worker)
+                may_run_job = self._running_jobs > 0 and (worker is None or worker.is_alive())
+                if not (may_run_job or worker in self._had_job_since_beat):
                     timer.delete()
                     return
-                self._is_armed = True
-                self._had_job_since_beat = False
+                self._armed.add(worker)
+                self._had_job_since_beat.discard(worker)
 
 
 class _Timer:
-    """A POSIX timer on the monotonic clock."""
+    """A POSIX timer on the monotonic clock, or on the CPU time of a thread."""
 
     def __init__(self, libc: ctypes.CDLL, exits: bool) -> None:
         self._libc = libc
@@ -120,7 +129,7 @@ class _Timer:
         self._id = ctypes.c_void_p()
 
     @classmethod
-    def create(cls, *, exits: bool) -> _Timer | None:
+    def create(cls, thread: threading.Thread | None, *, exits: bool) -> _Timer | None:
         """Return a timer that is not set; None if the system does not provide one.
 
         When it expires, all stacks are printed. With ``exits``, that happens only after ``CONFIRM_SECONDS``
@@ -133,7 +142,10 @@ class _Timer:
             libc = ctypes.PyDLL("librt.so.1")  # before glibc 2.34
         event = _prepare_print_and_exit(libc) if exits else _prepare_print()
         timer = cls(libc, exits)
-        failed = libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer._id))
+        clock = time.CLOCK_MONOTONIC
+        if thread is not None and thread.ident is not None:
+            clock = time.pthread_getcpuclockid(thread.ident)
+        failed = libc.timer_create(clock, ctypes.byref(event), ctypes.byref(timer._id))
         return None if failed else timer
 
     def set(self, seconds: float) -> None:

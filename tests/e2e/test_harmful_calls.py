@@ -105,29 +105,44 @@ def test_harmful_call_and_timer_each_stop_a_member_at_most_twice(
             assert "has no timer 'harm'" in ctl(member, "machine", "retry-timer", "harmful", "harm")
 
 
-_WATCHED = """import ctypes, os, signal, sys, time
+_WATCHED = """import os, pathlib, signal, sys, time, trio
+from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.real.watchdog import Watchdog
-Watchdog(0.3, exits=sys.argv[1] == "standalone").enter()
-if sys.argv[1] == "standalone":
+
+def pause():
     os.kill(os.getpid(), signal.SIGSTOP)
     time.sleep(2.5)
-else:
-    ctypes.PyDLL(None).sleep(3)
+
+def block():
+    count = 1000
+    while time.thread_time() < 2:
+        sum(range(count))  # keeps the GIL
+        count *= 2
+
+def job():
+    globals()[sys.argv[2]]()
+    yield from ()
+
+runner = ThreadedUserCode(pathlib.Path(), Watchdog(0.3, exits=sys.argv[1] == "standalone"))
+trio.run(runner.run, job(), 60, lambda: None)
 """
 
 
 @pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POSIX timers")
-@pytest.mark.parametrize("kind", ["standalone", "embedded"])
-def test_watchdog_ignores_a_pause_and_only_prints_in_an_embedded_member(kind: str) -> None:
-    command = [sys.executable, "-c", _WATCHED, kind]
+@pytest.mark.parametrize(
+    ("kind", "event"), [("standalone", "pause"), ("embedded", "pause"), ("embedded", "block")]
+)
+def test_watchdog_ignores_a_pause_and_only_prints_in_an_embedded_member(kind: str, event: str) -> None:
+    command = [sys.executable, "-c", _WATCHED, kind, event]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment()) as process:
-        if kind == "standalone":
+        if event == "pause":
             wait_until("it has stopped", lambda: ") T " in Path(f"/proc/{process.pid}/stat").read_text())
             time.sleep(2.5)  # longer than both stages
             process.send_signal(signal.SIGCONT)
         stacks = process.communicate(timeout=TIMEOUT)[1]
-    assert process.returncode == 0 and ("most recent call first" in stacks) == (kind == "embedded"), stacks
+    assert process.returncode == 0, stacks
+    assert " in block" in stacks if event == "block" else not stacks
 
 
 def test_no_module_of_a_member_forks() -> None:
