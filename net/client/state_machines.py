@@ -88,6 +88,7 @@ async def call_machine(
 
     is_keyed = idempotency_key is not None
     if isinstance(method, Method):
+        await _check_enums(client, method.owner)
         send = partial(_send_typed, client, method, args, named, options, is_keyed=is_keyed)
     else:
         send = partial(_send_by_name, client, method, args, named, options, is_keyed=is_keyed)
@@ -109,6 +110,15 @@ async def call_machine(
     # The class of an error that the method has raised may be found in the method's module.
     module = method.function.__module__ if isinstance(method, Method) else ""
     raise typed_error_of(outcome, module) or rpc_error(outcome.code, client.complete_advice(outcome.message))
+
+
+async def _check_enums(client: RpcClient, machine: type) -> None:
+    """Raise ``Rejected`` if the client knows that the active class numbers an enum differently."""
+    problem = client.why_misread(machine)
+    if problem:
+        await trio.lowlevel.checkpoint()  # a program that retries in a loop must not block its member
+        # With this status, a worker raises the error, and does not count it against a job.
+        raise RpcRejected(Status.INVALID_ARGUMENT, problem)
 
 
 def _send_typed(
@@ -384,6 +394,7 @@ class Subscription(Generic[E]):
             response = await self._client.connector.share(
                 (EVENTS, self._machine, after), partial(self._poll, after)
             )
+        await self._check_class()  # only now, because another class may have become active during the poll
         # The next event must be retained, or be the next one to be emitted.
         next_number = after + 1
         if not response.first <= next_number <= response.last + 1:
@@ -401,6 +412,10 @@ class Subscription(Generic[E]):
                 raise error
             self._fetched.append((number, event))
         self._after = after + len(response.events)
+
+    async def _check_class(self) -> None:
+        if self._definition is not None:
+            await _check_enums(self._client, self._definition.machine)
 
     def _version_error(self, number: int, event: rpc.MachineEvent, active_version: int) -> Rejected | None:
         """Return the error if an event would cross a conversion; None if it can be delivered.
@@ -510,6 +525,7 @@ class NamedSubscription(Subscription[E]):
     @asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
         """Hold the subscription's lock during the body, and start at the position that the cluster stores."""
+        await self._check_class()
         lock = WaitQueue(self._client, f"machine/{self._machine}/{pseudo_method_name(self._name)}")
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held

@@ -20,6 +20,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.callers import why_misread
 from tercet.net.statemachine.definition import Definition, definition_of, machine_classes
 
 from ..client.bridges.bridge import is_client_error
@@ -210,6 +211,9 @@ async def _run(
             is_paused=lambda: running.replica.fitness.is_paused,
             request_timeout=timeout, login=login,
             complete_advice=embedded.config.complete_advice, ping_application=ping_application,
+            why_misread=lambda machine: why_misread(
+                machine, running.replica.machine.custom.groups, running.replica.limits.max_request_bytes
+            ),
         )  # fmt: skip
         with embedded.shielded():
             db = Client(client)

@@ -45,6 +45,7 @@ class LocalClient(RpcClient):
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.
+        why_misread: Compares a class with the active one (``net.statemachine.callers``). None: no check.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class LocalClient(RpcClient):
         login: tuple[str, str] | None = None,
         complete_advice: Callable[[str], str] | None = None,
         ping_application: Callable[[], Awaitable[None]] | None = None,
+        why_misread: Callable[[type], str] | None = None,
     ) -> None:
         settings = DialSettings(endpoints, request_timeout)
         super().__init__(lambda _: LocalConnector(world, settings, self._open_local_channel), login)
@@ -67,10 +69,15 @@ class LocalClient(RpcClient):
         self._methods = methods
         self._has_leader = has_leader
         self._is_paused = is_paused
+        self._why_misread = why_misread
 
     def is_member_paused(self) -> bool:
         """See ``RpcClient``."""
         return self._is_paused()
+
+    def why_misread(self, machine: type) -> str:
+        """See ``RpcClient``."""
+        return "" if self._why_misread is None else self._why_misread(machine)
 
     def complete_advice(self, message: str) -> str:
         """See ``RpcClient``."""
