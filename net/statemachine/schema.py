@@ -19,7 +19,7 @@ from tercet.core.group import Group
 
 from .enums import enum_problem, has_numbered_enum
 from .layout import EVENTS, SCHEMAS, TIMERS, is_field
-from .shape import INT_KEY, TABLE, UNION, VERSION_MAX, Shape
+from .shape import TABLE, UNION, VERSION_MAX, Shape
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)
@@ -518,13 +518,7 @@ def _with_tables_as_dicts(shape: Shape) -> Shape:
 
     If a field changes between a table and a dict, this lets ``merge`` compare its old and new item types.
     """
-    kind = shape.kind
-    if kind == TABLE:
-        kind = "dict"
-    elif kind == INT_KEY:
-        # A new class may change an int to a float, except in a key (``INT_KEY``), because lookups would then
-        # miss the stored keys. Moving the items encodes each key again, so that restriction does not apply.
-        kind = "int"
+    kind = "dict" if shape.kind == TABLE else shape.kind
     return replace(
         shape, kind=kind, parts={name: _with_tables_as_dicts(part) for name, part in shape.parts.items()}
     )

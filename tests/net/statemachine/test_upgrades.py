@@ -45,6 +45,8 @@ Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
     (dict[str, record(USER)], dict[str, record(USER, PRICE[:2])], "holds.value.price is required"),
     (dict[str, record(USER, PRICE)], dict[str, record(USER)], "holds.value.price is stored"),
     (tercet.Table[int, int], tercet.Table[float, int], "holds.key is stored as int"),
+    (dict[int, int], tercet.Table[float, int], "holds.key is stored as int"),
+    (tercet.Table[int, int], dict[float, int], "holds.key is stored as int"),
 ])  # fmt: skip
 def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: Any, problem: str) -> None:
     harness = Harness(machine(old))
