@@ -203,7 +203,7 @@ class FaultyProxy:
 
     @contextmanager
     def offline(self) -> Iterator[None]:
-        """Close all connections. A dial that begins during the body waits for its end."""
+        """Close all connections, also that of a dial in progress. A later dial waits for the body's end."""
         outage = trio.Event()
         self._outage = outage
         self._report_fault("closes all connections, and delays new ones")
@@ -288,6 +288,8 @@ class FaultyProxy:
         self._links.append(link)
         self._nursery.start_soon(link.run)
         link.apply(self._fault_of(endpoint))
+        if self._outage is not None:  # it has begun during the dial
+            link.hang_up()
         return link
 
     def _fail_endpoint(self, fault: EndpointFault, endpoint: str) -> None:
