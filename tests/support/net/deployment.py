@@ -18,7 +18,9 @@ import pytest
 import trio
 
 import tercet
+from tercet.core.errors import Corruption
 from tercet.core.members import MemberView
+from tercet.core.wal.format import decode_header
 from tercet.sim.cluster import SimMember
 
 from tests.support.net.client.interruptions import save_snapshot
@@ -87,10 +89,15 @@ def _write_backup(snapshot: bytes) -> None:
     os.sync()
 
 
-def _drawn_ids(files: dict[str, bytes]) -> set[int]:
-    """Return the member ID that an empty node has stored, if any. It may be a voter's before its start."""
+def _stored_ids(files: dict[str, bytes]) -> set[int]:
+    """Return the member ID in a node's identity file or WAL, if any. It may be a voter's before its start."""
     join = json.loads(files.get("state/member/identity", b"{}")).get("join")
-    return {join["member_id"]} if join else set()
+    member_ids = {join["member_id"]} if join else set()
+    for name, data in files.items():
+        if name.endswith(".wal"):
+            with suppress(Corruption):  # a crash has come before the header was durable
+                member_ids.add(decode_header(name, data).identity.member_id)
+    return member_ids
 
 
 class Deployment:
@@ -204,7 +211,7 @@ class Deployment:
         host = self.world.host(node.host)
         files = await host.run(_read_files)
         await host.run(_replace_files, {})
-        member_ids = _drawn_ids(files)
+        member_ids = _stored_ids(files)
         if node.member is not None:
             member_ids.add(node.member.member_id)
         if node not in self.strays:

@@ -519,6 +519,17 @@ def test_replacement_does_not_wait_for_a_node_that_the_list_of_the_lost_member_b
 
 
 @pytest.mark.costly
+def test_founder_that_is_wiped_before_its_first_start_counts_as_lost() -> None:
+    machine = LifecycleMachine()
+    crash = ("crash-at-network", 1, 7000, 36)
+    machine.found(fault=crash, has_service_manager=True, pause=1, size=3, world_seed=251)
+    machine.leave(fault=("crash-at-disk", -1, 3000, 57), group=[0], pause=2)
+    machine.move(fault=("power-cut", None, 7000, 9), index=2, keeps_data=True, pause=2)
+    machine.move(fault=None, index=1, keeps_data=True, pause=2)
+    machine.teardown()
+
+
+@pytest.mark.costly
 def test_cluster_that_serves_long_after_its_founding_is_not_blamed_on_a_later_node() -> None:
     machine = LifecycleMachine()
     crash = ("crash-at-network", 1, 3000, 68)
