@@ -26,7 +26,7 @@ from ...common.safeguards import Safeguard
 from ...common.tasks import in_background
 from ...config.member_config import MemberConfig
 from ...peers.transport import Peers
-from ...replica.future import wait_applied
+from ...replica.future import wait_applied, wait_for
 from ...server.health_monitor import HealthMonitor
 from ...server.parts import MemberParts
 from ...world import World
@@ -73,6 +73,7 @@ class Lifecycle:
         self._health_monitor = health_monitor
         self._checks_address = Safeguard.STORED_ADDRESS.is_enabled(world.environment)
         self._is_removal_final = is_removal_final
+        self._absent_seconds = lifecycle.ABSENT_TIMEOUTS * config.peer_timeout
         self._inquirer = Inquirer(world, config, parts.replica.member_id)
         self._calls.register(_APPLY_METHOD, self._decide_application)
         self._calls.register(_LEAVE_METHOD, self._decide_departure)
@@ -233,7 +234,14 @@ class Lifecycle:
             for other in own.members
             if (other.name == node.name or other.is_joining) and await self._is_absent(other)
         ]
-        await self._execute(lifecycle.decide_join(own.members, node, absent), digest)
+        decision = lifecycle.decide_join(own.members, node, absent)
+        if isinstance(decision, Change) and not decision.member.is_learner:
+            # If another voter has just failed, the removal would stay in the log. Should the absent member
+            # then return with its data, it would commit its own removal, and so end the quorum.
+            await wait_for(self._replica.requests.read_index)
+            if self._peers.silent_seconds(decision.member.id) < self._absent_seconds:
+                return b""  # that member has returned meanwhile; the node's next request learns why it waits
+        await self._execute(decision, digest)
         return b""
 
     async def _decide_departure(self, payload: bytes) -> bytes:
@@ -253,8 +261,7 @@ class Lifecycle:
 
     async def _is_absent(self, member: MemberView) -> bool:
         """Return whether a member has long had no connection, and responds at none of its addresses."""
-        seconds = lifecycle.ABSENT_TIMEOUTS * self._config.peer_timeout
-        if self._peers.silent_seconds(member.id) < seconds:
+        if self._peers.silent_seconds(member.id) < self._absent_seconds:
             return False
         for url in member.peer_urls:
             node = await self._inquirer.query(url)
@@ -262,7 +269,7 @@ class Lifecycle:
                 # After a recovery of a copy, the original has the same ID in another incarnation.
                 if not node.cluster_id or node.shares_incarnation(self._report()):
                     return False
-        return self._peers.silent_seconds(member.id) >= seconds
+        return self._peers.silent_seconds(member.id) >= self._absent_seconds
 
     async def _execute(self, decision: Change | Wait | None, digest: bytes) -> None:
         """Propose a change, on the condition that the membership still has this digest."""

@@ -519,6 +519,17 @@ def test_replacement_does_not_wait_for_a_node_that_the_list_of_the_lost_member_b
 
 
 @pytest.mark.costly
+def test_replacement_removes_no_member_while_the_other_voters_lack_a_quorum() -> None:
+    machine = LifecycleMachine()
+    machine.found(size=3, has_service_manager=True, fault=None, world_seed=840, pause=3)
+    machine.move(fault=("isolate", None, 500, 62), index=-1, keeps_data=True, pause=0.01)
+    machine.start_namesakes(in_outage=True, pause=0.01, typo=1)
+    machine.move(fault=("partition", None, 3000, 52), index=-1, keeps_data=True, pause=0.01)
+    machine.miss_directories(group=None, pause=2, returns=True)
+    machine.teardown()
+
+
+@pytest.mark.costly
 def test_founder_that_is_wiped_before_its_first_start_counts_as_lost() -> None:
     machine = LifecycleMachine()
     crash = ("crash-at-network", 1, 7000, 36)
