@@ -71,7 +71,9 @@ def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence
         pattern = "gives the read index {}, which it requested at {}, to none of {} waiting reads"
         log.add(pattern, states[-1].read_index, requested_at, len(after))
     for reader, index in after.items():
-        arrived_at = log.memory["read", reader]
+        arrived_at = log.memory.get(("read", reader))
+        if arrived_at is None:  # another process has queued it, such as a test
+            continue
         has_new_index = index != before.get(reader)
         # Such an index may lack a write that was acknowledged before the read arrived.
         was_requested_too_early = requested_at is None or requested_at < arrived_at
@@ -129,7 +131,7 @@ def _read_retry(log: DecisionLog, reads: ReadIndexQueue, *_: object) -> Descript
             "as {}, fails {} reads; the first arrived at {}, and has the read index {}",
             log.role(),
             len(failed),
-            log.memory["read", failed[0]],
+            log.memory.get(("read", failed[0]), "an unknown time"),
             before[failed[0]] or "(none)",
             importance=Importance.NOTABLE,
         )

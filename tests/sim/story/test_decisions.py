@@ -69,6 +69,22 @@ def test_each_describer_accepts_the_arguments_of_its_method() -> None:
         inspect.signature(function).bind("log", *positional, **named)
 
 
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_read_that_another_process_has_queued_causes_no_gap_in_the_story(has_quorum: bool) -> None:
+    outcomes: list[object] = []
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader, _ = leader_and_follower(cluster)
+        for name in cluster.names:
+            if name != leader and not has_quorum:
+                sim.host(name).pause()
+        cluster.replicas[leader].requests.read_index(outcomes.append)
+        await sim.sleep(10)
+
+    assert not [event.text for event in record(test).events if isinstance(event, ErrorEvent)]
+    assert [outcome is None for outcome in outcomes] == [has_quorum]
+
+
 def test_lease_lines_have_its_deadlines_and_its_forwarded_renewal() -> None:
     truth: dict[str, Any] = {}
 
