@@ -32,6 +32,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.evaluator import timer_runner
+from tercet.net.storage import verification
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.backend import SimBackend
@@ -347,6 +348,7 @@ def most_work(scenario: Callable[[Run], Awaitable[None]], size: int) -> Counter[
     with override_knobs(KNOBS), pytest.MonkeyPatch.context() as patch:
         patch.setattr(group, "NODE_MAX", 4)
         patch.setattr(timer_runner, "TIMERS_PER_ENTRY", 4)
+        patch.setattr(verification, "STEP_BYTES", 8 << 10)  # 4 small rows
         in_cluster(test, members=1, machines=machines, **OPTIONS)
     return meter.most
 
