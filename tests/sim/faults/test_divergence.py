@@ -179,7 +179,7 @@ def test_three_different_states_raise_cluster_alarm_and_reject_writes() -> None:
         machine = members.replicas[members.leader].machine
         before = machine.applied_index
         await members.sim.sleep(2)
-        assert "/expiring" in machine.v2.tree.replicas
+        assert "/expiring" in machine.v2.tree.nodes
         assert machine.applied_index - before < 30  # the leader retries the expiry with a delay
 
     members.run(body)
