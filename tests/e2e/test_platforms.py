@@ -89,6 +89,8 @@ ALLOWED |= {
     "sim/host_os/native_threads.py: os.open",
     "sim/applications/forked_runs/fork_server.py: /proc",
 }
+#: The watchdog creates a timer only on Linux.
+ALLOWED |= {"net/real/watchdog.py: time.pthread_getcpuclockid"}
 #: Only the fork server makes these calls, and it does not start on Windows.
 ALLOWED |= {"sim/applications/runner.py: os.open", "sim/applications/runner.py: os.pwrite"}
 #: Simulated servers raise an error on other systems before these modules run.
