@@ -59,6 +59,8 @@ def test_runbook_finds_a_planted_bug(
 ) -> None:
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *arguments: bug(original, *arguments))
+    if bug is take_all_for_absent:  # the leader checks the absence again after it has confirmed its quorum
+        monkeypatch.setattr(lifecycle, "ABSENT_TIMEOUTS", 0)
     plan = Plan(
         seed=1,
         seconds=0.5,
