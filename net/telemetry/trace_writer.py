@@ -180,5 +180,5 @@ def _move_earlier_file(world: World, path: str) -> None:
         while disk.exists(f"{path}.{number}"):
             number += 1
         disk.rename(path, f"{path}.{number}")
-        message = "renamed the existing trace file, because it is no recording of this member's data"
+        message = "renamed the existing trace file, because this member cannot continue it"
         world.probe.log("warn", message, path=path, renamed_to=f"{path}.{number}")
