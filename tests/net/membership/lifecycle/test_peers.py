@@ -15,7 +15,9 @@ import trio
 import tercet
 from tercet.core.incarnation import Incarnation
 from tercet.net.membership.exclusion import MemberRemoved
+from tercet.net.membership.lifecycle import running
 from tercet.net.membership.lifecycle.inquiries import Inquirer
+from tercet.net.replica.future import wait_for
 
 from tests.support.net.client.interruptions import save_snapshot
 from tests.support.net.deployment import Deployment, Node, run, simulated
@@ -185,6 +187,32 @@ async def test_copy_and_namesake_of_a_running_member_do_not_start(site: Deployme
     await site.start(namesake)
     await site.expect(namesake, "c is already a member at http://c1:2380")
     assert copy.member is namesake.member is None
+
+
+@simulated
+async def test_member_that_returns_while_the_leader_confirms_its_quorum_is_not_replaced(
+    site: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _, c = await site.found("abc")
+    members = site.members(a)
+    namesake = site.new_host("c")
+    is_confirming = trio.Event()
+    has_returned = trio.Event()
+
+    async def confirm_slowly(read_index: Any) -> None:
+        is_confirming.set()
+        await has_returned.wait()
+        await wait_for(read_index)
+
+    monkeypatch.setattr(running, "wait_for", confirm_slowly)
+    with site.world.cut(c.host):
+        await site.start(namesake)
+        await site.until(is_confirming.is_set)
+    await site.until(lambda: site.raft_node(c).leader_id)
+    has_returned.set()
+    await trio.sleep(5)
+    assert site.members(a) == members
+    assert "c is already a member at http://c1:2380" in site.messages(namesake)
 
 
 @simulated
