@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from tercet.core.trace import Trace, read_trace
+from tercet.core.trace import Step, Trace, read_trace
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.explore_command import explore
 from tercet.jepsen_like.mutations import MUTATIONS
@@ -38,8 +38,9 @@ def test_branch_has_the_bug_before_and_after_it_has_acted(failed_run: Trace) -> 
     name = failed_run.name_of(leader)
     for at in (first_effect - 1, len(failed_run.records) - 1):
         branch = what_if(failed_run, (Branch(at, (f"cut {name}", f"read {name} 999999")),))
-        confirmed = [read.context for read in branch.records[-1].effects.reads]  # type: ignore[union-attr]
-        assert confirmed == [999999]
+        last = branch.records[-1]
+        assert isinstance(last, Step)
+        assert [read.context for read in last.effects.reads] == [999999]
 
 
 def test_view_names_the_bug_and_marks_only_its_first_effect(failed_run: Trace) -> None:
