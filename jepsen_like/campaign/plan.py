@@ -7,9 +7,10 @@ availability after healing, and convergence of the members' data.
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
@@ -250,7 +251,8 @@ def run_plan(
     workload.recorder.pacing = plan.pacing
     workload.recorder.has_small_limits = plan.mixed_settings or not ADMISSION_KNOBS.isdisjoint(plan.knobs)
     recorder = _cluster_recorder() if explains else None
-    result = _simulate(plan, workload, None if trace is None else trace_parts.append, recorder)
+    with redirect_stdout(sys.stderr):  # what a workload file prints must not end up in the output of --json
+        result = _simulate(plan, workload, None if trace is None else trace_parts.append, recorder)
     outcome, record = check_run(plan, workload, result)
     if recorder is not None:
         record = msgspec.structs.replace(record, recorded=recorder.events())

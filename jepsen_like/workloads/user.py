@@ -8,6 +8,8 @@ directory, are reloaded for every run, so runs share no state.
 A failed assertion is recorded with its operation as an anomaly. Any other exception, except a
 ``TercetError``, is a *mistake*: a bug in the workload, which says nothing about the system. So is a
 ``StateMachineError``, which reports a bug in one of the file's ``machines``.
+
+What the file prints goes to standard error, so that the output of ``--json`` stays valid.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import inspect
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import redirect_stdout
 from functools import partial
 from importlib import invalidate_caches
 from importlib.util import module_from_spec, spec_from_file_location
@@ -113,7 +116,8 @@ def load_workload(file: str) -> ModuleType:
     module = module_from_spec(spec)
     sys.modules[name] = module
     try:
-        spec.loader.exec_module(module)
+        with redirect_stdout(sys.stderr):
+            spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
     _require_functions(file, module)
@@ -150,7 +154,8 @@ def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
     if draw_faults is None:
         return ()
     try:
-        faults = list(draw_faults(stream(seed, "schedule/own"), members))
+        with redirect_stdout(sys.stderr):
+            faults = list(draw_faults(stream(seed, "schedule/own"), members))
         for fault in faults:  # constructing a fault does not check the types of its fields
             msgspec.convert(msgspec.structs.asdict(fault), type(fault))
         require_valid_schedule(faults)
@@ -196,7 +201,8 @@ class UserWorkload:
         now = self.recorder.time(0)  # the next unused timestamp, after all operations
         anomaly = None
         try:
-            result = check(history.operations)
+            with redirect_stdout(sys.stderr):
+                result = check(history.operations)
             if not isinstance(result, str | None):  # False could mean "failed" or "no violation"
                 raise TypeError(
                     f"check_operations returned {result!r}: return a description of the violation, or None"

@@ -239,3 +239,35 @@ def test_file_is_rejected_if_python_skips_assertions(
     command = python_command("-m", "tercet", *arguments)
     found = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert found.returncode == 2 and "PYTHONOPTIMIZE" in found.stderr
+
+
+PRINTING_WORKLOAD = """
+print("loaded")
+
+async def client(db, rng):
+    print("client")
+    await db.put("order", "1")
+
+async def check(db):
+    print("check")
+
+def faults(rng, members):
+    print("faults")
+    return []
+
+def check_operations(calls):
+    print("check_operations")
+    return "a violation, so that the campaign saves the run"
+"""
+
+
+@pytest.mark.costly
+def test_what_a_file_prints_is_not_in_the_json_output(tmp_path: Path) -> None:
+    (tmp_path / "printing.py").write_text(PRINTING_WORKLOAD)
+    run = "run --workload printing.py --seeds 1..1 --nodes 1 --seconds 0.1 --folder runs --shrink 0"
+    for arguments in (run, "replay runs/seed-1 --trust printing.py"):
+        command = python_command("-m", "tercet", "campaign", *arguments.split(), "--json")
+        found = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert found.returncode == 1, found.stderr
+        assert [line for line in found.stdout.splitlines() if not line.startswith("{")] == []
+        assert "loaded" in found.stderr
