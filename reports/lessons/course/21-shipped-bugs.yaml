@@ -49,8 +49,8 @@ stages:
       deliver 1->4
       deliver 4->1
     caption:
-      en: n4 has not seen term 2 either, and responds to the heartbeat. n1 counts two confirmations and returns the stale value x=1.
-      zh: n4 同样不知道任期 2，于是响应了心跳。n1 数到两个确认，返回过期的值 x=1。
+      en: n4 has not seen term 2 either, and responds to the heartbeat. n1 counts two confirmations, although only one is from a voter, and returns the stale value x=1.
+      zh: n4 同样不知道任期 2，于是响应了心跳。n1 数到两个确认（尽管只有一个来自投票成员），返回过期的值 x=1。
     expect: "broken: read linearizability: member"
     because: only voters confirm the leader
   - chapter: {en: "1. With the rule", zh: "1. 启用规则"}
