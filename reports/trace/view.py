@@ -41,7 +41,7 @@ from tercet.core.raft import (
     VoteRequest,
 )
 from tercet.core.raft.types import Effects, HeartbeatReply, HeartbeatRequest
-from tercet.core.trace import Conditions, Mismatch, Note, Record, Replay, Start, Step, Trace, verify
+from tercet.core.trace import Conditions, Note, Record, Replay, Start, Step, Trace, verify
 from tercet.sim.model.lab import LAB_WORLD
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD, MessageTracker
 
@@ -268,10 +268,10 @@ class _ViewBuilder:
         self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
         self.lab_steps = LabSteps(self.name_of)
         self.replay = Replay()
-        #: Where a planted bug first changes a step of each process, by the position of the record.
-        self.effects_of_bug: dict[int, Mismatch] = {}
+        #: The position of the first record of each process that a planted bug changes.
+        self.effects_of_bug: set[int] = set()
         if trace.header.planted_bug:
-            self.effects_of_bug = {found.position: found for found in verify(trace.records).mismatches}
+            self.effects_of_bug = {found.position for found in verify(trace.records).mismatches}
         self.replayed_count = 0
         self.mismatch_count = 0
         self.verdict = ""  # set if the run failed
@@ -769,10 +769,13 @@ class _ViewBuilder:
         if self.is_lab:
             return ""
         has_state = record.node in self.replay.states
-        mismatch = self.replay.apply(position, record) or self.effects_of_bug.get(position)
+        mismatch = self.replay.apply(position, record)
         if mismatch is not None:
             self.mismatch_count += 1
             return f"{mismatch.what}: {mismatch.text}"
+        if position in self.effects_of_bug:
+            self.mismatch_count += 1
+            return f"planted bug {self.trace.header.planted_bug}"
         # The replay skips a step of a node without a state, so that step does not count as replayed.
         if has_state and isinstance(record, Step):
             self.replayed_count += 1

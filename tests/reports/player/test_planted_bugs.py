@@ -46,7 +46,7 @@ def test_branch_has_the_bug_before_and_after_it_has_acted(failed_run: Trace) -> 
 def test_view_names_the_bug_and_marks_only_its_first_effect(failed_run: Trace) -> None:
     view = view_of(failed_run)
     assert dict(view.facts)["planted bug"] == "read-without-quorum"
-    assert len([step for step in view.steps if step.mismatch]) == 1
+    assert [step.mismatch for step in view.steps if step.mismatch] == ["planted bug read-without-quorum"]
 
 
 def test_bug_of_another_build_is_reported_at_the_branch(failed_run: Trace) -> None:
