@@ -32,6 +32,7 @@ _MAGIC = b"TERCETTR"
 _LENGTH = struct.Struct("<I")
 _SCAN_BYTES = 1 << 20  # that ``find_end`` reads at a time
 _BOOTSTRAP_TERM = 1  # of an initial member before the first election
+_SILENCE_NS = 2_000_000_000  # a running member ticks 10 times per second
 
 
 class BadTrace(Rejected):
@@ -274,6 +275,32 @@ class Trace(msgspec.Struct, frozen=True):
         terms = {member: first_terms.get(member) for member in sorted(members)}
         return {member: term for member, term in terms.items() if term is None or term > _BOOTSTRAP_TERM}
 
+    def members_with_gaps(self) -> list[int]:
+        """Return the sorted IDs of the real members that kept sending messages after their records ended.
+
+        Such a member was restarted without a trace, or its tracing has stopped. The trace must be the result
+        of ``merge``. Gaps of up to two seconds are not found.
+        """
+        if self.header.world != "real":
+            return []
+        conditions = Conditions()
+        first_arrivals_ns: dict[int, dict[int, int]] = {}  # since the sender fell silent, for each receiver
+        members: set[int] = set()
+        for record in self.records:
+            if isinstance(record, Note) and record.kind == "branch":
+                break  # a what-if branch can delay the messages of a crashed member for any time
+            conditions = conditions.after(record)
+            first_arrivals_ns.pop(record.node, None)
+            if not (isinstance(record, Step) and isinstance(record.event, Receive)):
+                continue
+            sender = record.event.message.sender
+            if sender in conditions.down:
+                # One late message is no evidence: a paused member reads its old messages when it resumes.
+                first_ns = first_arrivals_ns.setdefault(sender, {}).setdefault(record.node, record.time_ns)
+                if record.time_ns - first_ns > _SILENCE_NS:
+                    members.add(sender)
+        return sorted(members)
+
 
 def read_trace(data: bytes) -> Trace:
     """Decode the contents of a trace file.
@@ -388,18 +415,30 @@ def merge(traces: Iterable[Trace]) -> Trace:
     trace_list = list(traces)
     if len(trace_list) == 1:
         return msgspec.structs.replace(trace_list[0], records=mark_down(trace_list[0].records))
-    header = msgspec.structs.replace(trace_list[0].header, members=_merged_members(trace_list))
     records = mark_down(_in_time_order(trace_list))
+    header = msgspec.structs.replace(trace_list[0].header, members=_merged_members(trace_list, records))
     return Trace(header, records, truncated=any(trace.truncated for trace in trace_list))
 
 
-def _merged_members(traces: list[Trace]) -> tuple[tuple[int, str], ...]:
-    """Return the ID and name of each member in any header, sorted. Its last nonempty name is used."""
+def _merged_members(traces: list[Trace], records: tuple[Record, ...]) -> tuple[tuple[int, str], ...]:
+    """Return the ID and name of each member in any header, sorted. Its last nonempty name is used.
+
+    If members share a name, the one that starts last keeps it. Those that it has replaced get ``NAME.1``,
+    ``NAME.2`` and so on, beginning with those that have no records.
+    """
     names: dict[int, str] = {}
     for trace in traces:
         for node, name in trace.header.members:
             if name or node not in names:
                 names[node] = name
+    starts_ns = {record.node: record.time_ns for record in records if isinstance(record, Start)}
+    namesakes: dict[str, list[int]] = {}
+    for node in sorted(names, key=lambda node: starts_ns.get(node, -1)):
+        if names[node]:
+            namesakes.setdefault(names[node], []).append(node)
+    for name, nodes in namesakes.items():
+        for number, node in enumerate(nodes[:-1], 1):
+            names[node] = f"{name}.{number}"
     return tuple(sorted(names.items()))
 
 
@@ -436,10 +475,6 @@ def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
             marked.append(record)
         conditions = conditions.after(marked[-1])
     return tuple(marked)
-
-
-#: A running member ticks 10 times per second.
-_SILENCE_NS = 2_000_000_000
 
 
 def _crash_note_if_silent(trace: Trace, trace_end_ns: int, run_end_ns: int) -> Note | None:

@@ -41,7 +41,7 @@ def trace() -> None:
 
 
 def _read(files: tuple[Path, ...]) -> Trace:
-    """Merge the files into one trace, and warn if it lacks the beginning of a member.
+    """Merge the files into one trace, and warn if it lacks steps of a member.
 
     Print an error and exit with code 2 if a file cannot be read.
     """
@@ -81,6 +81,7 @@ def _as_dict(merged: Trace, result: Verification) -> dict[str, object]:
         "seed": merged.header.seed,
         "truncated": result.truncated,
         "missing_beginnings": sorted(merged.name_of(node) for node in merged.missing_beginnings()),
+        "gaps": sorted(merged.name_of(node) for node in merged.members_with_gaps()),
         "mismatches": [
             {
                 "record": mismatch.position,
@@ -95,12 +96,16 @@ def _as_dict(merged: Trace, result: Verification) -> dict[str, object]:
 
 
 def _as_text(merged: Trace, result: Verification) -> str:
-    """Return the verdict, any skipped or truncated records, and one line for each mismatch."""
+    """Return the verdict, any missing, skipped or truncated records, and one line for each mismatch."""
     names = ", ".join(sorted(merged.name_of(node) for node in result.nodes))
     lines = [
         f"{result.verdict}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
         f"{result.steps} steps replayed with identical effects and digests"
     ]
+    incomplete = {*merged.missing_beginnings(), *merged.members_with_gaps()}
+    if incomplete:
+        missing = ", ".join(sorted(map(merged.name_of, incomplete)))
+        lines.append(f"incomplete: some steps of {missing} are not in the trace, and were not checked")
     if result.skipped:
         lines.append(
             f"{result.skipped} steps skipped: their node had no start record or had already diverged"

@@ -221,7 +221,7 @@ def _membership(node: int, configuration: Configuration | SnapshotMeta) -> int:
 
 
 def omissions(trace: Trace) -> list[Phrase]:
-    """Return a sentence for each real member whose beginning the trace lacks."""
+    """Return a sentence for each real member whose beginning or later steps the trace lacks."""
     phrases: list[Phrase] = []
     for node, term in trace.missing_beginnings().items():
         name = trace.name_of(node)
@@ -233,6 +233,8 @@ def omissions(trace: Trace) -> list[Phrase]:
             phrases.append(
                 ("the trace lacks the beginning of {0}, whose records start in term {1}", name, term)
             )
+    for name in map(trace.name_of, trace.members_with_gaps()):
+        phrases.append(("the trace has a gap, in which {0} appears to be down but sends messages", name))
     return phrases
 
 

@@ -6,17 +6,19 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from tercet.core.raft import Effects, HardState, RaftState, Tick, step
+from tercet.core.raft import Effects, HardState, HeartbeatReply, RaftState, Receive, Tick, step
 from tercet.core.trace import (
     BadTrace,
     Header,
     Note,
+    Record,
     Start,
     Step,
     Trace,
     TraceEncoder,
     merge,
     read_trace,
+    silence_note,
     verify,
 )
 
@@ -153,6 +155,36 @@ def test_member_traces_merge_in_time_order(data: bytes) -> None:
     assert times == sorted(times)
     assert verify(merged.records).verdict == "valid"
     assert merge([trace]) == trace
+
+
+def heard(sender: int, receiver: int, seconds: float) -> Step:
+    event = Receive(HeartbeatReply(sender=sender, to=receiver, term=1))
+    return Step(receiver, 1, int(seconds * 1e9), event, Effects(), b"")
+
+
+@pytest.mark.parametrize(("records", "gaps"), [
+    pytest.param([heard(1, 2, 5), heard(1, 2, 6), heard(1, 2, 8)], [1], id="it runs without --trace"),
+    pytest.param([heard(1, 2, 0.01), heard(1, 2, 0.02)], [], id="its last messages arrive"),
+    pytest.param([heard(1, 3, 0.01), heard(1, 2, 9), heard(1, 2, 9.01)], [], id="a paused member resumes"),
+    pytest.param([heard(1, 2, 0.01), heard(2, 1, 5), heard(1, 2, 6), heard(1, 2, 9)], [], id="it returns"),
+    pytest.param(
+        [heard(1, 2, 0.01), heard(2, 1, 5), silence_note(1, "n1", 9 * 10**9), heard(1, 2, 9.01)], [],
+        id="it is killed again",
+    ),
+    pytest.param([Note(0, 0, "branch", ""), heard(1, 2, 5), heard(1, 2, 8)], [], id="a branch delays them"),
+])  # fmt: skip
+def test_silent_member_has_a_gap_if_its_messages_continue(records: list[Record], gaps: list[int]) -> None:
+    trace = Trace(Header(), (silence_note(1, "n1", 0), *records), False)
+    assert merge([trace]).members_with_gaps() == gaps
+
+
+def test_replaced_members_are_numbered_like_their_files(data: bytes) -> None:
+    start = next(record for record in read_trace(data).records if isinstance(record, Start))
+    traces = [
+        Trace(Header(members=((9, "n3"), (node, "n3"))), (replace(start, node=node, time_ns=time_ns),), False)
+        for node, time_ns in ((4, 20), (5, 10))
+    ]
+    assert merge(traces).header.members == ((4, "n3"), (5, "n3.2"), (9, "n3.1"))
 
 
 def test_every_record_round_trips_through_msgpack(data: bytes) -> None:

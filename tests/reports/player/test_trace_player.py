@@ -11,11 +11,12 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from tercet.core.trace import Note, Step, Trace
+from tercet.core.trace import Note, Step, Trace, merge, read_trace
 from tercet.reports.i18n import render_phrase
 from tercet.reports.trace.svg import render_still
 from tercet.reports.trace.view import view_of
 
+from tests.support.core.traced_cluster import TracedCluster
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.player_page import render_player
 
@@ -63,6 +64,20 @@ def test_diverging_step_is_marked(trace: Trace) -> None:
     assert render_phrase(dict(view.facts)["replay"]).startswith("differs")
     commits = [step.change["commit"] for step in view.steps if "commit" in step.change]
     assert 7 in commits
+
+
+def test_view_names_a_real_member_that_ran_without_a_recording() -> None:
+    cluster = TracedCluster()
+    cluster.run(6000)
+    trace = read_trace(bytes(cluster.data))
+    files = []
+    for node in trace.nodes:
+        records = tuple(record for record in trace.records if record.node == node)
+        files.append(Trace(replace(trace.header, world="real"), records, truncated=False))
+    assert "incomplete" not in dict(view_of(merge(files)).facts)
+    files[0] = replace(files[0], records=files[0].records[:1])
+    omission = "the trace has a gap, in which n1 appears to be down but sends messages"
+    assert render_phrase(dict(view_of(merge(files)).facts)["incomplete"]) == omission
 
 
 # -- the page -------------------------------------------------------------------------------------
