@@ -9,7 +9,7 @@ A failed assertion is recorded with its operation as an anomaly. Any other excep
 ``TercetError``, is a *mistake*: a bug in the workload, which says nothing about the system. So is a
 ``StateMachineError``, which reports a bug in one of the file's ``machines``.
 
-What the file prints goes to standard error, so that the output of ``--json`` stays valid.
+The file's output goes to standard error, so that the command's output with ``--json`` stays valid.
 """
 
 from __future__ import annotations
