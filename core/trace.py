@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import count
 from operator import itemgetter
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -33,6 +34,7 @@ _LENGTH = struct.Struct("<I")
 _SCAN_BYTES = 1 << 20  # that ``find_end`` reads at a time
 _BOOTSTRAP_TERM = 1  # of an initial member before the first election
 _SILENCE_NS = 2_000_000_000  # a running member ticks 10 times per second
+_SILENCE_TEXT = "{0} falls silent"
 
 
 class BadTrace(Rejected):
@@ -279,7 +281,7 @@ class Trace(msgspec.Struct, frozen=True):
         """Return the sorted IDs of the real members that kept sending messages after their records ended.
 
         Such a member was restarted without a trace, or its tracing has stopped. The trace must be the result
-        of ``merge``. Gaps of up to two seconds are not found.
+        of ``merge``. Gaps of up to two seconds are not found, and a larger clock skew looks like a gap.
         """
         if self.header.world != "real":
             return []
@@ -410,18 +412,22 @@ def merge(traces: Iterable[Trace]) -> Trace:
 
     A member whose trace ends well before the others gets a crash note: it was killed or stopped. Records from
     one file keep their order. With clock skew between hosts, a message may appear to arrive before it was
-    sent; this does not affect ``verify``.
+    sent; this does not affect the verdict of ``verify``.
     """
     trace_list = list(traces)
     if len(trace_list) == 1:
         return msgspec.structs.replace(trace_list[0], records=mark_down(trace_list[0].records))
-    records = mark_down(_in_time_order(trace_list))
-    header = msgspec.structs.replace(trace_list[0].header, members=_merged_members(trace_list, records))
-    return Trace(header, records, truncated=any(trace.truncated for trace in trace_list))
+    records = _in_time_order(trace_list)
+    names = _merged_names(trace_list, records)
+    for position, record in enumerate(records):
+        if isinstance(record, Note) and record.text == _SILENCE_TEXT and names.get(record.node):
+            records[position] = msgspec.structs.replace(record, arguments=(names[record.node],))
+    header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(names.items())))
+    return Trace(header, mark_down(records), truncated=any(trace.truncated for trace in trace_list))
 
 
-def _merged_members(traces: list[Trace], records: tuple[Record, ...]) -> tuple[tuple[int, str], ...]:
-    """Return the ID and name of each member in any header, sorted. Its last nonempty name is used.
+def _merged_names(traces: list[Trace], records: list[Record]) -> dict[int, str]:
+    """Return the name of each member in any header, by ID. Its last nonempty name is used.
 
     If members share a name, the one that starts last keeps it. Those that it has replaced get ``NAME.1``,
     ``NAME.2`` and so on, beginning with those that have no records.
@@ -437,9 +443,10 @@ def _merged_members(traces: list[Trace], records: tuple[Record, ...]) -> tuple[t
         if names[node]:
             namesakes.setdefault(names[node], []).append(node)
     for name, nodes in namesakes.items():
-        for number, node in enumerate(nodes[:-1], 1):
-            names[node] = f"{name}.{number}"
-    return tuple(sorted(names.items()))
+        unused_names = (new for number in count(1) if (new := f"{name}.{number}") not in namesakes)
+        for node in nodes[:-1]:
+            names[node] = next(unused_names)
+    return names
 
 
 def _in_time_order(traces: list[Trace]) -> list[Record]:
@@ -488,7 +495,7 @@ def _crash_note_if_silent(trace: Trace, trace_end_ns: int, run_end_ns: int) -> N
 
 def silence_note(node: int, name: str, time_ns: int) -> Note:
     """Return the crash note that follows the last record of a real process, whether killed or stopped."""
-    return Note(node, time_ns, "crash", "{0} falls silent", (name,))
+    return Note(node, time_ns, "crash", _SILENCE_TEXT, (name,))
 
 
 class Mismatch(msgspec.Struct, frozen=True):

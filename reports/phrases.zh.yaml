@@ -381,7 +381,7 @@
 "incomplete": "不完整"
 "the trace lacks the start of {0}; record it with --trace, and add its file": "轨迹缺少 {0} 的启动；请用 --trace 记录它，并加上它的文件"
 "the trace lacks the beginning of {0}, whose records start in term {1}": "轨迹缺少 {0} 的开头，它的记录从任期 {1} 开始"
-"the trace has a gap, in which {0} appears to be down but sends messages": "轨迹中有一段空缺：{0} 在其间显示为停机，却仍在发送消息"
+"{0} appears to be down, but sends messages: its trace has a gap, or the clocks differ": "{0} 显示为停机，却仍在发送消息：它的轨迹有空缺，或者各主机的时钟不一致"
 "verdict": "结论"
 "verdict: {0}": "结论：{0}"
 "hypothetical: {0}": "假设：{0}"

@@ -105,7 +105,7 @@ def _as_text(merged: Trace, result: Verification) -> str:
     incomplete = {*merged.missing_beginnings(), *merged.members_with_gaps()}
     if incomplete:
         missing = ", ".join(sorted(map(merged.name_of, incomplete)))
-        lines.append(f"incomplete: some steps of {missing} are not in the trace, and were not checked")
+        lines.append(f"incomplete: steps of {missing} appear to be missing; only recorded steps were checked")
     if result.skipped:
         lines.append(
             f"{result.skipped} steps skipped: their node had no start record or had already diverged"

@@ -234,7 +234,9 @@ def omissions(trace: Trace) -> list[Phrase]:
                 ("the trace lacks the beginning of {0}, whose records start in term {1}", name, term)
             )
     for name in map(trace.name_of, trace.members_with_gaps()):
-        phrases.append(("the trace has a gap, in which {0} appears to be down but sends messages", name))
+        phrases.append(
+            ("{0} appears to be down, but sends messages: its trace has a gap, or the clocks differ", name)
+        )
     return phrases
 
 

@@ -157,34 +157,37 @@ def test_member_traces_merge_in_time_order(data: bytes) -> None:
     assert merge([trace]) == trace
 
 
-def heard(sender: int, receiver: int, seconds: float) -> Step:
+def received(sender: int, receiver: int, seconds: float) -> Step:
     event = Receive(HeartbeatReply(sender=sender, to=receiver, term=1))
     return Step(receiver, 1, int(seconds * 1e9), event, Effects(), b"")
 
 
+RETURN = (received(1, 2, 0.01), received(2, 1, 5))  # n1's last message arrives; later, n1 has a step again
+
+
 @pytest.mark.parametrize(("records", "gaps"), [
-    pytest.param([heard(1, 2, 5), heard(1, 2, 6), heard(1, 2, 8)], [1], id="it runs without --trace"),
-    pytest.param([heard(1, 2, 0.01), heard(1, 2, 0.02)], [], id="its last messages arrive"),
-    pytest.param([heard(1, 3, 0.01), heard(1, 2, 9), heard(1, 2, 9.01)], [], id="a paused member resumes"),
-    pytest.param([heard(1, 2, 0.01), heard(2, 1, 5), heard(1, 2, 6), heard(1, 2, 9)], [], id="it returns"),
-    pytest.param(
-        [heard(1, 2, 0.01), heard(2, 1, 5), silence_note(1, "n1", 9 * 10**9), heard(1, 2, 9.01)], [],
-        id="it is killed again",
-    ),
-    pytest.param([Note(0, 0, "branch", ""), heard(1, 2, 5), heard(1, 2, 8)], [], id="a branch delays them"),
+    pytest.param([received(1, 2, 5), received(1, 2, 6), received(1, 2, 8)], [1], id="runs without --trace"),
+    pytest.param([received(1, 2, 0.01), received(1, 2, 0.02)], [], id="its last messages arrive"),
+    pytest.param([received(1, 3, 0.01), received(1, 2, 9), received(1, 2, 9.01)], [], id="n2 was paused"),
+    pytest.param([*RETURN, received(1, 2, 6), received(1, 2, 9)], [], id="returns"),
+    pytest.param([*RETURN, silence_note(1, "n1", 9 * 10**9), received(1, 2, 9.01)], [], id="killed again"),
+    pytest.param([Note(0, 0, "branch", ""), received(1, 2, 5), received(1, 2, 8)], [], id="in a branch"),
 ])  # fmt: skip
 def test_silent_member_has_a_gap_if_its_messages_continue(records: list[Record], gaps: list[int]) -> None:
     trace = Trace(Header(), (silence_note(1, "n1", 0), *records), False)
     assert merge([trace]).members_with_gaps() == gaps
 
 
-def test_replaced_members_are_numbered_like_their_files(data: bytes) -> None:
+def test_replaced_members_get_unused_numbered_names(data: bytes) -> None:
     start = next(record for record in read_trace(data).records if isinstance(record, Start))
+    others = ((8, "n3.2"), (9, "n3"))
     traces = [
-        Trace(Header(members=((9, "n3"), (node, "n3"))), (replace(start, node=node, time_ns=time_ns),), False)
-        for node, time_ns in ((4, 20), (5, 10))
+        Trace(Header(members=(*others, (node, "n3"))), (replace(start, node=node, time_ns=time_ns),), False)
+        for node, time_ns in ((4, 10**10), (5, 0))
     ]
-    assert merge(traces).header.members == ((4, "n3"), (5, "n3.2"), (9, "n3.1"))
+    merged = merge(traces)
+    assert merged.header.members == ((4, "n3"), (5, "n3.3"), (8, "n3.2"), (9, "n3.1"))
+    assert [record.arguments for record in merged.records if isinstance(record, Note)] == [("n3.3",)]
 
 
 def test_every_record_round_trips_through_msgpack(data: bytes) -> None:

@@ -76,7 +76,7 @@ def test_view_names_a_real_member_that_ran_without_a_recording() -> None:
         files.append(Trace(replace(trace.header, world="real"), records, truncated=False))
     assert "incomplete" not in dict(view_of(merge(files)).facts)
     files[0] = replace(files[0], records=files[0].records[:1])
-    omission = "the trace has a gap, in which n1 appears to be down but sends messages"
+    omission = "n1 appears to be down, but sends messages: its trace has a gap, or the clocks differ"
     assert render_phrase(dict(view_of(merge(files)).facts)["incomplete"]) == omission
 
 
