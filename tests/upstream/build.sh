@@ -32,6 +32,10 @@ etcd)
   GOFLAGS+=" -ldflags=-X=go.etcd.io/etcd/api/v3/version.Version=${ETCD#v}"
   cp "$glue/tercet_wal.go" robustness/report/
   substitute robustness/report/wal.go ':= ReadWAL(lg, dir)' ':= readAnyWAL(lg, dir)'
+  # These tests isolate a follower until etcd's leader would have to send it a snapshot. Tercet's log can be
+  # longer (docs/storage.md), so the follower would catch up from it, and no snapshot failpoint would be hit.
+  lag='minEntriesToGuarantee := entriesToGuaranteeSnapshot(*clus.Cfg)'
+  substitute robustness/failpoint/network.go "$lag" "$lag + 3*clus.Cfg.ServerConfig.SnapshotCatchUpEntries"
   compile ./e2e ./robustness
   compile -tags e2e ./common
   ;;
