@@ -16,13 +16,13 @@ from tercet.net.client.state_machines import NamedSubscription, Subscription
 from tercet.net.replica.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
+from tercet.net.statemachine.calls.requests import Calls
+from tercet.net.statemachine.calls.sessions import Sessions
+from tercet.net.statemachine.calls.transaction import Transaction
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
-from tercet.net.statemachine.layout import SESSIONS, TIMERS, Timer, short_key
-from tercet.net.statemachine.requests import Calls
-from tercet.net.statemachine.sessions import Sessions
-from tercet.net.statemachine.timers import _DUE_TIME, TimerQueue
-from tercet.net.statemachine.transaction import Transaction
+from tercet.net.statemachine.rows.layout import SESSIONS, TIMERS, Timer, short_key
+from tercet.net.statemachine.rows.timers import _DUE_TIME, TimerQueue
 
 from .mutation import Mutation, replaced
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from tercet.net.client.state_machines import call_machine
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from tercet.core.suggest import unknown_name_message
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule
 from tercet.sim.faults.knobs import draw_value
 

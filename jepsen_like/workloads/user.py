@@ -31,7 +31,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import StateMachineError
 from tercet.sim.common.violation import Checker, Violation
 from tercet.sim.engine.seeds import stream

@@ -45,7 +45,7 @@ class LocalClient(RpcClient):
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.
-        why_misread: Compares a class with the active one (``net.statemachine.callers``). None: no check.
+        why_misread: Compares a class with the active one (``statemachine.calls.callers``). None: no check.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ from tercet.core.command import HEADER, ApplyResult, Command
 from tercet.core.machine import Machine, command_of
 from tercet.core.raft.types import Entry, EntryKind
 
-from ..statemachine.operations import OPERATIONS_MARK, operation_log_lines
+from ..statemachine.admin.operations import OPERATIONS_MARK, operation_log_lines
 from ..telemetry.admin_log import ADMIN_COMMANDS, AdminLog
 from ..telemetry.metrics import Histogram, histogram_of
 from ..world import World

@@ -34,7 +34,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
-from ..statemachine.backup_rows import machine_rows_of
+from ..statemachine.admin.backup_rows import machine_rows_of
 from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World

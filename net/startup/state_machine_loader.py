@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import TypeGuard
 
 from tercet.net.statemachine.base import StateMachine
-from tercet.net.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.classes.definition import Definition, definition_of
 
 
 def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:

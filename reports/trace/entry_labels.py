@@ -91,7 +91,7 @@ def _writes_label(writes: Writes) -> str:
     """Return the fields of user state machines that an entry writes."""
     fields: list[str] = []
     for name, group in writes.groups.items():
-        # See ``net.statemachine.layout``. NAME.FIELD and NAME/... are listed as a whole. The keys of the
+        # See ``net.statemachine.rows.layout``. NAME.FIELD and NAME/... are listed as a whole. The keys of the
         # group NAME are ordinary fields, and a group that starts with * belongs to no machine.
         if "." in name or "/" in name:
             fields.append(name)

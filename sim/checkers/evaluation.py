@@ -20,13 +20,13 @@ from tercet.core.group import Group
 from tercet.core.machine_rows import Position, Writes
 from tercet.net.replica.replica import Replica
 from tercet.net.server.services import Services
-from tercet.net.statemachine.call_log import UserCodeJob
+from tercet.net.statemachine.admin.operations import stored_operations
+from tercet.net.statemachine.calls.call_log import UserCodeJob
+from tercet.net.statemachine.calls.requests import Response
+from tercet.net.statemachine.calls.sessions import DROPPED, Sessions
 from tercet.net.statemachine.evaluator.batch import Batch, Progress
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
-from tercet.net.statemachine.operations import stored_operations
-from tercet.net.statemachine.requests import Response
-from tercet.net.statemachine.schema import stored_schemas
-from tercet.net.statemachine.sessions import DROPPED, Sessions
+from tercet.net.statemachine.evolution.schema import stored_schemas
 
 from ..common.objects import Component, ObjectId
 from ..common.violation import Checker, Discrepancy, Violation

@@ -28,7 +28,7 @@ from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.tree import Tree
-from tercet.net.statemachine.sessions import Sessions, _Session
+from tercet.net.statemachine.calls.sessions import Sessions, _Session
 
 #: The attributes that are not compared.
 LOCAL: Final[dict[type, tuple[str, ...]]] = {

@@ -194,7 +194,7 @@ class ObjectId(NamedTuple):
         It is named as in its class: ``hall.seats['A1']`` or ``counter.total``.
         """
         # Imported here, because the model checker needs this module, but none of ``net``.
-        from tercet.net.statemachine.table_keys import decode_key
+        from tercet.net.statemachine.rows.table_keys import decode_key
 
         # Such a group has the fields of a state machine, and the key is a field's name.
         if is_user_data(group) and "." not in group:

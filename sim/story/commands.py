@@ -16,14 +16,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from tercet.core.machine_rows import Position, Writes
-from tercet.net.statemachine.conversion import split_stamp
+from tercet.net.statemachine.admin.preview import complete_json, preview
+from tercet.net.statemachine.calls.transaction import Outcome, Transaction
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch
 from tercet.net.statemachine.evaluator.entry import EntryBuilder
 from tercet.net.statemachine.evaluator.job_runner import Dispatch
-from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer, short_key
-from tercet.net.statemachine.preview import complete_json, preview
-from tercet.net.statemachine.transaction import Outcome, Transaction
+from tercet.net.statemachine.evolution.conversion import split_stamp
+from tercet.net.statemachine.rows.layout import EVENTS, TIMERS, Event, Timer, short_key
 
 from ..common.objects import ObjectId, is_user_data
 from ..protocols.exchange import abbreviate

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.statemachine.conversion import split_stamp
+from tercet.net.statemachine.evolution.conversion import split_stamp
 from tercet.net.statemachine.jobs.rows import JobRow
 
 from ..common.objects import ObjectId

@@ -41,7 +41,7 @@ QUOTA_BYTES = 24 << 20
 SHIPPED = ROOT / "packaging" / "monitoring"
 ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
 FAILING = """import tercet
-from tercet.net.statemachine import timers
+from tercet.net.statemachine.rows import timers
 timers.TIMER_FAILURES_MAX = 1  # the retries would take minutes
 class Failing(tercet.StateMachine):
     @tercet.command

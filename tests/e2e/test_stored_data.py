@@ -19,10 +19,10 @@ from tercet.core import __version__
 from tercet.core.data_format import BACKUP_FORMAT, DATA_FORMAT, OLDEST_BACKUP_FORMAT
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
-from tercet.net.statemachine.backup_rows import machine_rows_of
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.export_file import EXPORT_FORMAT
-from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.admin.backup_rows import machine_rows_of
+from tercet.net.statemachine.admin.export_file import EXPORT_FORMAT
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import Schema
 
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
 from tests.support.e2e.shop import Shop, Sold

@@ -16,7 +16,7 @@ from tercet.net.connections.http_client import http_request
 from tercet.net.membership.bootstrap import AlreadyStarted, plan_start
 from tercet.net.server.console.local_state import confirm_state
 from tercet.net.server.traffic.monitor import TOP_PATH
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 

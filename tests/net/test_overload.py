@@ -16,7 +16,7 @@ from tercet.net.client.rpc import commands, window
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.server.services.kv import KvService
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.world import UserJob
 from tercet.sim.world.user_code import SimUserCode
 

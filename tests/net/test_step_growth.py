@@ -30,7 +30,7 @@ from tercet.core.etcd.convert import state_of
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evaluator import timer_runner
 from tercet.net.storage import verification
 from tercet.sim.cluster import Cluster

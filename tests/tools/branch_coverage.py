@@ -28,10 +28,10 @@ _AREAS: Final[Mapping[str, str]] = {
     "net/config/member_config.py": "rest of net",
     "core/etcd/* core/wire/proto/* net/cli/* net/config/* net/proxies/* net/real/* net/tls/* "
     "net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
-    "net/statemachine/standalone.py net/statemachine/export_file.py": "",
-    "net/statemachine/class_checks.py net/statemachine/declare.py net/statemachine/definition.py "
-    "net/statemachine/models.py": "class definitions",
-    "net/statemachine/constraints.py": "class definitions",
+    "net/statemachine/standalone.py net/statemachine/admin/export_file.py": "",
+    "net/statemachine/classes/class_checks.py net/statemachine/declare.py "
+    "net/statemachine/classes/definition.py net/statemachine/values/models.py": "class definitions",
+    "net/statemachine/values/constraints.py": "class definitions",
     "core/raft/snapshot.py net/peers/snapshot*": "snapshots",
     "core/raft/initial_state.py core/wal/reader.py net/startup/recovery.py */startup_gate.py": "recovery",
     "core/raft/* net/replica/*": "Raft",

@@ -130,7 +130,7 @@ net/server/services/state_machines.py:
 net/startup/recovery.py:
   _defragment: No backend has a free megabyte.
   _check_log_may_be_empty: The segments after a missing one must have only hard states, which is rare.
-net/statemachine/activation.py:
+net/statemachine/deployment/activation.py:
   Activation._read_moved_field: No table that becomes a dict is larger than --max-request-bytes.
 net/statemachine/base.py:
   _check_name_and_version: The classes of the workloads are valid.
@@ -139,7 +139,7 @@ net/statemachine/base.py:
   _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
-net/statemachine/codec.py:
+net/statemachine/values/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   StoredModels.__contains__: No workload uses Pydantic, which is optional.
   _is_valid_without_exemptions: No workload uses Pydantic, which is optional.
@@ -147,7 +147,7 @@ net/statemachine/codec.py:
   _equality_key: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
   _field_names_of_class: No workload uses Pydantic, which is optional.
-net/statemachine/compatibility.py:
+net/statemachine/evolution/compatibility.py:
   _field_problem: No table outgrows a dict.
   _oversized_dict_problem: No table outgrows a dict.
   _skipped_version_problem: Every release that skips a version has an upgrade.
@@ -163,12 +163,12 @@ net/statemachine/compatibility.py:
   _hide_removed_parameter: No release of a workload renames, moves, adds or removes a parameter.
   _check_required_parameters: No release of a workload renames, moves, adds or removes a parameter.
   _name_at_position: No release of a workload renames, moves, adds or removes a parameter.
-net/statemachine/conversion.py:
+net/statemachine/evolution/conversion.py:
   _typed_children: No release has a TypedDict next to hidden attributes.
   _normalize_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
   _reject_unconverted_rename: This mistake of a conversion is one of many that machine-lifecycle draws.
   _copy_hidden_attributes: A release must write a new value that lacks a hidden field with a default, which is rare.
-net/statemachine/crash_guard.py:
+net/statemachine/calls/crash_guard.py:
   CrashGuard.start_job: A leader must be paused during a call and then deposed, which few runs draw.
   CrashGuard.on_deposed: A leader must be paused during a call and then deposed, which few runs draw.
   CrashGuard._set_stops: A call that was given up gets another attempt only after a minute.
@@ -181,40 +181,40 @@ net/statemachine/evaluator/quota.py:
   _net_growth: A command must clear a table while the database is full, which is rare.
 net/statemachine/evaluator/timer_runner.py:
   TimerRunner._finish_timer: A timer must lack a thread, or end one member twice, which few runs draw.
-net/statemachine/idempotency.py:
+net/statemachine/calls/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
   IdempotencyKeys.record: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
-net/statemachine/inspection.py:
+net/statemachine/admin/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
-net/statemachine/lifecycle.py:
+net/statemachine/admin/lifecycle.py:
   _check_rows_fit_quota: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.
-net/statemachine/operations.py:
+net/statemachine/admin/operations.py:
   operation_log_lines: No entry ends and starts an operation on one name.
-net/statemachine/preview.py:
+net/statemachine/admin/preview.py:
   _Reader._show_extension: No workload stores a msgpack extension type other than a timestamp.
-net/statemachine/rewrite.py:
+net/statemachine/deployment/rewrite.py:
   RewriteBatch._convert_timer: No release removes the command of a timer whose conversion is still pending.
   RewriteBatch.skip_value.fail_to_convert: A conversion must be interrupted twice, which few runs draw.
-net/statemachine/schema.py:
+net/statemachine/evolution/schema.py:
   _check_conversion_order: No conversion moves a nested record that an earlier version converts.
   Merger._merge_into_union: This incompatible schema is one of many that machine-lifecycle draws.
-net/statemachine/sessions.py:
+net/statemachine/calls/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
-net/statemachine/shape.py:
+net/statemachine/values/shape.py:
   _ShapeBuilder._check_base_conversions: The classes of the workloads are valid.
   as_plain: No stored value is invalid msgpack.
-net/statemachine/subscriptions.py:
+net/statemachine/calls/subscriptions.py:
   change_subscription: A replaced consumer must acknowledge an event, which few runs draw.
   _why_not_acknowledged: A replaced consumer must acknowledge an event, which few runs draw.
-net/statemachine/table.py:
+net/statemachine/rows/table.py:
   Table._current_items: Only a unit test outside a cluster gives a table other stored rows during a loop.
-net/statemachine/table_keys.py:
+net/statemachine/rows/table_keys.py:
   _encoder_for: No workload has an invalid key type.
   _encoder_of_values: No workload has an invalid key type.
-net/statemachine/transaction.py:
+net/statemachine/calls/transaction.py:
   Transaction._check_subscribers_can_decode: No workload uses Pydantic, which is optional.
   Transaction._expired_events: Events must reach their limit without any subscription, which few runs draw.
 net/storage/committer.py:

@@ -26,7 +26,7 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.statemachine.requests import CALLS_MAX
+from tercet.net.statemachine.calls.requests import CALLS_MAX
 
 #: A longer key or range end is truncated.
 KEY_BYTES_MAX: Final = 4096

@@ -29,7 +29,7 @@ from ...common.wakeup import Waker
 from ...common.work import WorkReport
 from ...connections.channel import RESPONSE_CHANNEL, Channel
 from ...replica.future import wait_for
-from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
+from ...statemachine.calls.requests import QUEUED_BYTES_MAX, Done, Request, Response
 from ...world import Clock
 from ..parts import MemberParts
 from .leader import BACKLOG, Leader

@@ -17,10 +17,10 @@ from tercet.net.common.fairness import Shares
 from tercet.net.common.response_memory import account_of
 from tercet.net.replica.future import wait_for
 from tercet.net.replica.replica import Replica
-from tercet.net.statemachine.compatibility import contents_of
-from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
-from tercet.net.statemachine.operations import groups_of, require_schema_row
-from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.admin.operations import groups_of, require_schema_row
+from tercet.net.statemachine.evolution.compatibility import contents_of
+from tercet.net.statemachine.evolution.schema import Schema
+from tercet.net.statemachine.rows.layout import NOT_EXPORTED, stored_time
 
 from .caller import StreamCaller
 from .declare import Access, server_stream

@@ -8,7 +8,7 @@ from tercet.core.auth.authorize import check_machine_state
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.inspection import inspect
+from tercet.net.statemachine.admin.inspection import inspect
 
 from .caller import Caller, Reply
 from .declare import Access, unary

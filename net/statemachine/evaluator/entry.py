@@ -9,12 +9,12 @@ from tercet.core.machine_rows import Fence, MachineRows, Writes
 from tercet.core.rpc_errors import NO_SPACE
 
 from ...world import Interrupted
-from ..codec import encode
-from ..definition import Definition
+from ..calls.transaction import Outcome, Scope, Transaction
+from ..classes.definition import Definition
 from ..errors import Failure
-from ..layout import TIME, PendingRows, Write, stored_time
-from ..timers import TimerQueue
-from ..transaction import Outcome, Scope, Transaction
+from ..rows.layout import TIME, PendingRows, Write, stored_time
+from ..rows.timers import TimerQueue
+from ..values.codec import encode
 from . import LARGE_FIELD_BYTES
 from .batch import Batch
 from .quota import exceeds_quota

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..layout import EVENTS, NEWEST_EVENTS, PendingRows, Write
+from ..rows.layout import EVENTS, NEWEST_EVENTS, PendingRows, Write
 
 
 class _Growth(NamedTuple):

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Final
 
 from ...world import Interrupted
-from ..call_log import UserCodeJob
-from ..crash_guard import CrashGuard
-from ..definition import Definition
-from ..rewrite import RewriteBatch, Rewriter
-from ..transaction import Outcome
+from ..calls.call_log import UserCodeJob
+from ..calls.crash_guard import CrashGuard
+from ..calls.transaction import Outcome
+from ..classes.definition import Definition
+from ..deployment.rewrite import RewriteBatch, Rewriter
 from .batch import Batch
 from .entry import EntryBuilder
 

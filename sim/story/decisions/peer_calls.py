@@ -10,7 +10,7 @@ import msgspec
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.replica.peer_calls import PeerCalls
 from tercet.net.server.machines.router import decode_outcomes, decode_requests
-from tercet.net.statemachine.requests import Calls
+from tercet.net.statemachine.calls.requests import Calls
 
 from ...common.objects import Component, ObjectId
 from ...recording.timeline import RequestEvent

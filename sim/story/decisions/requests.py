@@ -14,8 +14,8 @@ from tercet.net.replica.proposal_queue import ProposalQueue
 from tercet.net.replica.read_index import ReadIndexQueue
 from tercet.net.replica.requests import Requests
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.statemachine.requests import Calls
-from tercet.net.statemachine.sessions import Sessions
+from tercet.net.statemachine.calls.requests import Calls
+from tercet.net.statemachine.calls.sessions import Sessions
 
 from ...common.objects import Component, ObjectId
 from ...recording.timeline import Importance

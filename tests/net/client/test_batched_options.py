@@ -17,9 +17,9 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL_MANY
 from tercet.net.replica.requests import Requests
 from tercet.net.server.machines.leader import Leader
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls.requests import Request
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evaluator import ENTRY_BYTES
-from tercet.net.statemachine.requests import Request
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 

@@ -13,7 +13,7 @@ import tercet
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.machines.leader import Leader
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.operator import call_unary
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

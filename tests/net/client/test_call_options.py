@@ -19,8 +19,8 @@ from tercet.net.client.state_machines import SUBSCRIPTION
 from tercet.net.replica.apply import Applier
 from tercet.net.replica.requests import Requests
 from tercet.net.server.machines import leader, router
-from tercet.net.statemachine import transaction
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls import transaction
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import RESPONSE_FULL
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

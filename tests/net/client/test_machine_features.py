@@ -13,8 +13,8 @@ import trio
 import tercet
 from tercet.net.client.rpc.batcher import _Batch
 from tercet.net.client.rpc.errors import ConnectionLost
-from tercet.net.statemachine import sessions, transaction
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls import sessions, transaction
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evaluator import call_runner
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

@@ -16,7 +16,7 @@ from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.server.machines.leader import Done
 from tercet.net.server.machines.router import Router
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 

@@ -16,7 +16,7 @@ from tercet.net.client.client import rpc_client_of
 from tercet.net.client.recipes.barrier import PARTIES_MAX
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.txn_builder import Key
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 

@@ -20,13 +20,13 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import InspectRequest, InspectResponse, ResetTimeRequest
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect
-from tercet.net.statemachine.layout import SCHEMAS, TIME, Time, Timer, event_key
-from tercet.net.statemachine.preview import CUT, PREVIEW_BYTES, preview
-from tercet.net.statemachine.schema import Plan, Schema
-from tercet.net.statemachine.shape import shape_of, table_shape
-from tercet.net.statemachine.table_keys import KeyCodec
+from tercet.net.statemachine.admin.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect
+from tercet.net.statemachine.admin.preview import CUT, PREVIEW_BYTES, preview
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import Plan, Schema
+from tercet.net.statemachine.rows.layout import SCHEMAS, TIME, Time, Timer, event_key
+from tercet.net.statemachine.rows.table_keys import KeyCodec
+from tercet.net.statemachine.values.shape import shape_of, table_shape
 from tercet.sim.faults.operator import call_unary
 
 from tests.support.core.steps import calls_per_step

@@ -30,7 +30,7 @@ from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import http_request
 from tercet.net.server.grpc.large_requests import LargeRequests
 from tercet.net.server.services import write_queue
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.storage.committer import Committer
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster

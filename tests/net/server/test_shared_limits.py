@@ -15,7 +15,7 @@ from tercet.core.wire.proto import machines_pb2, rpc_pb2
 from tercet.net.client.rpc import RpcClient
 from tercet.net.connections import connection_limits
 from tercet.net.server.services import machine_export, snapshots
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.faults.slow_work import grpc_without_window

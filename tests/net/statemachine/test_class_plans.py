@@ -12,9 +12,9 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.arguments import arguments_to_json
-from tercet.net.statemachine.codec import Codec, check_round_trip, encode
-from tercet.net.statemachine.constraints import has_only_constraints
+from tercet.net.statemachine.values.arguments import arguments_to_json
+from tercet.net.statemachine.values.codec import Codec, check_round_trip, encode
+from tercet.net.statemachine.values.constraints import has_only_constraints
 
 DEFAULT_TAGS = ["new"]
 

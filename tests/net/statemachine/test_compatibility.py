@@ -17,12 +17,12 @@ from tercet.core.wire.proto import rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.health import HealthChecks, health_body
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.admin.lifecycle import Lifecycle
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.layout import PendingRows
-from tercet.net.statemachine.lifecycle import Lifecycle
-from tercet.net.statemachine.schema import Schema
-from tercet.net.statemachine.shape import Shape
+from tercet.net.statemachine.evolution.schema import Schema
+from tercet.net.statemachine.rows.layout import PendingRows
+from tercet.net.statemachine.values.shape import Shape
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 

@@ -20,8 +20,8 @@ import tercet
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.server.http.health import CHECKS, HealthChecks
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.layout import SCHEMAS
-from tercet.net.statemachine.schema import stored_schemas
+from tercet.net.statemachine.evolution.schema import stored_schemas
+from tercet.net.statemachine.rows.layout import SCHEMAS
 
 from tests.support.net.statemachine.harness import Harness, world_for_broken_class
 from tests.support.net.statemachine.releases import (

@@ -13,11 +13,11 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.statemachine.crash_guard import CALLS_PER_WRITE, GIVEN_UP, REJECTION_SECONDS
-from tercet.net.statemachine.requests import Action, Calls
-from tercet.net.statemachine.rewrite import rewrite_position
-from tercet.net.statemachine.timers import suspended_count
-from tercet.net.statemachine.transaction import Transaction
+from tercet.net.statemachine.calls.crash_guard import CALLS_PER_WRITE, GIVEN_UP, REJECTION_SECONDS
+from tercet.net.statemachine.calls.requests import Action, Calls
+from tercet.net.statemachine.calls.transaction import Transaction
+from tercet.net.statemachine.deployment.rewrite import rewrite_position
+from tercet.net.statemachine.rows.timers import suspended_count
 from tercet.sim.world.host import CURRENT_PROCESS
 from tercet.sim.world.user_code import simulate_harm
 

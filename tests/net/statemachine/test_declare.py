@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 
 
 class Bank(StateMachine):

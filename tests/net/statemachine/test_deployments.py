@@ -16,7 +16,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.statemachine.harness import world_for_broken_class
 

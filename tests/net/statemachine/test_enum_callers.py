@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.statemachine.callers import why_misread
+from tercet.net.statemachine.calls.callers import why_misread
 
 from tests.support.net.statemachine.edits import KEY_PLACES, VALUE_PLACES, Store, Typed, enum
 from tests.support.net.statemachine.harness import Harness

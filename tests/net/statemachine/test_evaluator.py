@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 import tercet
 from tercet.core.rpc_errors import NO_LEADER, NO_SPACE, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine import sessions, transaction
+from tercet.net.statemachine.calls import sessions, transaction
+from tercet.net.statemachine.calls.requests import Action, Calls
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.layout import SESSIONS, EventLog
-from tercet.net.statemachine.requests import Action, Calls
+from tercet.net.statemachine.rows.layout import SESSIONS, EventLog
 
 from tests.support.net.statemachine.harness import Harness
 

@@ -12,10 +12,10 @@ import pytest
 
 import tercet
 from tercet.core.rpc_errors import Status
-from tercet.net.statemachine import timers
-from tercet.net.statemachine.layout import Timer
-from tercet.net.statemachine.requests import Action, Calls
-from tercet.net.statemachine.timers import TIMER_FAILURES_MAX, suspended_count
+from tercet.net.statemachine.calls.requests import Action, Calls
+from tercet.net.statemachine.rows import timers
+from tercet.net.statemachine.rows.layout import Timer
+from tercet.net.statemachine.rows.timers import TIMER_FAILURES_MAX, suspended_count
 
 from tests.support.net.statemachine.harness import Harness
 

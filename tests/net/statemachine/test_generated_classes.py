@@ -26,7 +26,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import tercet
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 
 from tests.support.net.statemachine.edits import EDITS, KEY_PLACES, VALUE_PLACES, WRAPPERS, Edit, deploy_edit

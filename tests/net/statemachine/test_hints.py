@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import deploy

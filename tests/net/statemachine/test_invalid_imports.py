@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.jepsen_like.workloads.features.machines.releases import ItemC, StockC
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
-from tercet.net.statemachine.schema import Migration, Stored
-from tercet.net.statemachine.shape import Shape, shape_of, table_shape
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import Migration, Stored
+from tercet.net.statemachine.rows.layout import EVENTS, TIMERS, Event, Timer
+from tercet.net.statemachine.values.shape import Shape, shape_of, table_shape
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.statemachine.service import send

@@ -9,8 +9,9 @@ import trio
 import tercet
 from tercet.core.wire.proto.machines_pb2 import MachineRow
 from tercet.net.server.machines import rollout
-from tercet.net.statemachine import idempotency, lifecycle
-from tercet.net.statemachine.clock import agreed_offset
+from tercet.net.statemachine.admin import lifecycle
+from tercet.net.statemachine.calls import idempotency
+from tercet.net.statemachine.rows.clock import agreed_offset
 
 DAY = 86_400
 

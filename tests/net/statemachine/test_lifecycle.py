@@ -24,10 +24,10 @@ from tercet.core.wire.proto.machines_pb2 import (
     ManageResponse,
 )
 from tercet.net.server.services.machine_export import export_messages
-from tercet.net.statemachine import lifecycle
-from tercet.net.statemachine.conversion import stamp_prefix
-from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
-from tercet.net.statemachine.table_keys import KeyCodec
+from tercet.net.statemachine.admin import lifecycle
+from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
+from tercet.net.statemachine.evolution.conversion import stamp_prefix
+from tercet.net.statemachine.rows.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world import user_code
 

@@ -18,9 +18,9 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
 import tercet
-from tercet.net.statemachine.codec import Codec
 from tercet.net.statemachine.errors import Failure, typed_error_of
-from tercet.net.statemachine.shape import shape_of
+from tercet.net.statemachine.values.codec import Codec
+from tercet.net.statemachine.values.shape import shape_of
 
 from tests.support.net.statemachine.harness import Harness
 

@@ -14,8 +14,8 @@ import pytest
 
 import tercet
 from tercet.net.real.user_code import ThreadedUserCode
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.layout import EVENTS_MAX, EventLog
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.rows.layout import EVENTS_MAX, EventLog
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import (

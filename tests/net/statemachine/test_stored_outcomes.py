@@ -12,13 +12,13 @@ import pytest
 
 import tercet
 from tercet.core.auth.values import Identity
-from tercet.net.statemachine import idempotency
-from tercet.net.statemachine.arguments import arguments_to_stable_json
+from tercet.net.statemachine.calls import idempotency
+from tercet.net.statemachine.calls.requests import Action, Calls, Options, Request
+from tercet.net.statemachine.calls.sessions import DROPPED
 from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
 from tercet.net.statemachine.evaluator import call_runner
 from tercet.net.statemachine.evaluator.batch import Progress
-from tercet.net.statemachine.requests import Action, Calls, Options, Request
-from tercet.net.statemachine.sessions import DROPPED
+from tercet.net.statemachine.values.arguments import arguments_to_stable_json
 
 from tests.support.net.statemachine.harness import Harness
 

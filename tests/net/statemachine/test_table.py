@@ -21,11 +21,11 @@ from hypothesis import strategies as st
 
 import tercet
 from tercet.core.auth.values import Identity
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls.requests import Calls, Request
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Progress
-from tercet.net.statemachine.requests import Calls, Request
-from tercet.net.statemachine.table_keys import KeyCodec
+from tercet.net.statemachine.rows.table_keys import KeyCodec
 
 from tests.support.net.statemachine.harness import Harness
 

@@ -18,8 +18,8 @@ import trio
 from tercet.net.real import user_code
 from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.real.watchdog import Watchdog
-from tercet.net.statemachine.call_log import CallLog
-from tercet.net.statemachine.crash_guard import CrashGuard
+from tercet.net.statemachine.calls.call_log import CallLog
+from tercet.net.statemachine.calls.crash_guard import CrashGuard
 from tercet.net.world import Interrupted, UserJob
 
 LIMIT = 0.05

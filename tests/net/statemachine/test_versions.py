@@ -10,8 +10,8 @@ import trio
 import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL, OPEN_SESSION
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import Schema
 
 
 @dataclass

@@ -19,9 +19,9 @@ from tercet.net.client.state_machines import call_machine
 from tercet.net.common.cluster_health import State
 from tercet.net.replica.fitness import Problem
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 from tercet.net.storage.disk_space import disk_room
 from tercet.net.storage.views import ViewRevoked
 from tercet.net.world import DiskSpace

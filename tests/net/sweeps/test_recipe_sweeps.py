@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from tercet import Client, Conflict, LeaseLost, LockHandle, OutcomeUnknown, StateMachine, Transaction, command
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.disturbances import (
     TTL,

@@ -13,9 +13,9 @@ from tercet.jepsen_like.mutations import resolve_mutation
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.workloads.features.machines.exactly_once import Meter
 from tercet.net.client.state_machines import call_machine
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls.sessions import Sessions, _Session
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.sessions import Sessions, _Session
 from tercet.sim.run import ClientContext, Setup, run_simulation
 
 _delete_oldest_results = Sessions._delete_oldest_results

@@ -17,7 +17,7 @@ from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.state_machines import call_machine
 from tercet.net.replica.requests import Requests
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import ClientContext, Setup, run_simulation
 

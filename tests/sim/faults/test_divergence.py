@@ -20,8 +20,8 @@ from tercet.jepsen_like.workloads.features.machines.upgrades import Tally, Tally
 from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
 from tercet.net.client.state_machines import call_machine
 from tercet.net.common.work_budget import WorkBudget
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.schema import stored_schemas
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import stored_schemas
 from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.simulation import Simulation

@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
 
 import tercet
-from tercet.net.statemachine import rewrite
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.deployment import rewrite
 from tercet.sim.cluster import Cluster
 from tercet.strategies import ClusterMachine
 

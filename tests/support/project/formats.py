@@ -23,7 +23,7 @@ from msgspec import inspect as types
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import BACKUP_FORMAT, DATA_FORMAT
 from tercet.core.wire.peer import FORMAT_VERSION
-from tercet.net.statemachine.export_file import EXPORT_FORMAT
+from tercet.net.statemachine.admin.export_file import EXPORT_FORMAT
 
 from tests.support.paths import ROOT, TESTS
 
@@ -46,7 +46,7 @@ PARTS = {
     "files": Part(
         "data",
         """core/wal/ net/background/compactor net/real/backend net/config/member_config net/startup/
-        net/storage/committer net/storage/data_format net/storage/wal net/statemachine/crash_guard
+        net/storage/committer net/storage/data_format net/storage/wal net/statemachine/calls/crash_guard
         net/proxies/v2/endpoints net/real/user_code""",
     ),
     # A leader sends the rows of its backend as a snapshot.
@@ -59,7 +59,7 @@ PARTS = {
     "v2": Part("data peer backup", "core/v2/"),
     "machines": Part("data peer backup export", "net/statemachine/"),
     "backup": Part("backup", "core/etcd/schema core/etcd/bbolt/format"),
-    "export": Part("export", "net/statemachine/export_file"),
+    "export": Part("export", "net/statemachine/admin/export_file"),
     "log": Part(
         "apply",
         """core/apply_version core/auth/commands core/command core/force_new_cluster core/machine
@@ -70,7 +70,7 @@ PARTS = {
         """core/mvcc/hashing core/state_hash core/wire/peer net/background/ net/membership/ net/replica/
         net/peers/ net/server/console/ net/server/machines/ net/server/reporter
         net/server/services/cluster.py net/server/services/renewals net/server/services/traffic
-        net/statemachine/requests net/storage/defrag_turns""",
+        net/statemachine/calls/requests net/storage/defrag_turns""",
     ),
 }
 #: The modules that encode, decode or write something, but define none of those formats.
@@ -81,8 +81,8 @@ EXEMPT = {
     "optional, and ignored if it is unreadable": "net/startup/peers_file",
     "only in memory": "core/raft/log core/raft/state",
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
-        net/server/services/machine_ net/statemachine/backup_rows net/statemachine/inspection
-        net/statemachine/preview""",
+        net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
+        net/statemachine/admin/preview""",
 }
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {

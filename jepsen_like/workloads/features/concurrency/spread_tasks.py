@@ -20,7 +20,7 @@ from tercet.net.client.transaction import Transaction
 from tercet.net.embed.in_process import LocalClient
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 
 from ...accepted_errors import is_inconclusive
 from ..base import OpenClient

@@ -6,7 +6,7 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Final
 
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.knobs import VISIBLE_KNOBS
 
 from ...workload import feature_workload

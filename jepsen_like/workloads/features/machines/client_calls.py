@@ -29,8 +29,8 @@ from tercet.net.client.conflict import Conflict
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.errors import SessionExpired
 from tercet.net.common.tasks import in_background
-from tercet.net.statemachine import sessions
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls import sessions
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.common.objects import ObjectId
 
 from ...accepted_errors import is_inconclusive

@@ -22,8 +22,8 @@ from tercet.net.client.conflict import Conflict
 from tercet.net.client.lease import LeaseLost
 from tercet.net.client.observe import is_transient
 from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
-from tercet.net.statemachine import layout
-from tercet.net.statemachine.subscriptions import pseudo_method_name
+from tercet.net.statemachine.calls.subscriptions import pseudo_method_name
+from tercet.net.statemachine.rows import layout
 
 from ..base import Anomaly, FeatureClient, retry_if_unknown
 from ..client_group import ClientGroup, Participant, next_despite_cancellations, open_group

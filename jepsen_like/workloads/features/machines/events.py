@@ -13,9 +13,10 @@ from typing import Any, Final, NamedTuple
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine import layout, subscriptions, transaction
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.calls import subscriptions, transaction
 from tercet.net.statemachine.declare import command
+from tercet.net.statemachine.rows import layout
 from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, retry_if_unknown

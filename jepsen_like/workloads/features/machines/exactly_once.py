@@ -24,11 +24,11 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL, OPEN_SESSION
 from tercet.net.client.state_machines import EVENTS, EventsLost
-from tercet.net.statemachine import layout
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows import layout
+from tercet.net.statemachine.rows.table import Table
 from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload

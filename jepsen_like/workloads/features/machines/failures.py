@@ -22,9 +22,9 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.batcher import CALL
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command, convert, query
-from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
 from tercet.sim.faults.slow_work import SMALL_RESPONSE_MEMORY, dial, grpc_without_window

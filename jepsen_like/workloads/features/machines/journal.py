@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from tercet.core.errors import Rejected
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 
 
 @dataclass

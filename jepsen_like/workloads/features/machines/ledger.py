@@ -24,8 +24,8 @@ from msgspec import Meta
 from tercet.core.errors import Rejected
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.layout import OPERATIONS
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.layout import OPERATIONS
+from tercet.net.statemachine.rows.table import Table
 
 
 @dataclass

@@ -24,7 +24,7 @@ from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.state_machines import Subscription
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import NO_SPACE, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine import lifecycle
-from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
-from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.admin import lifecycle
+from tercet.net.statemachine.evolution.schema import Schema
+from tercet.net.statemachine.rows.layout import EVENTS, TIMERS, Event, Timer
 from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, Indeterminate, retry_if_unknown

@@ -19,7 +19,7 @@ from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread import runner
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 from tercet.sim.common.objects import ObjectId
 
 from ..base import Anomaly

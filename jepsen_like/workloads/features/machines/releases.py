@@ -22,7 +22,7 @@ import msgspec
 
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, field, query
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 
 _PRICE_THAT_RAISES: Final = -1
 _PRICE_WITH_INVALID_RESULT: Final = -2

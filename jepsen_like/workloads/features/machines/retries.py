@@ -23,11 +23,11 @@ from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.errors import SessionExpired
-from tercet.net.statemachine import idempotency, sessions
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.calls import idempotency, sessions
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.errors import IdempotencyKeyReused, typed_error_of
-from tercet.net.statemachine.table import Table
+from tercet.net.statemachine.rows.table import Table
 from tercet.sim.common.objects import ObjectId
 
 from ..auth.model import AuthStatus
@@ -480,8 +480,8 @@ async def _check_key_after_failure(feature: FeatureClient, auth_before: AuthStat
 async def _check_stored_keys(feature: FeatureClient) -> None:
     """Export ``Gate``, and check that the rows that store its idempotency keys agree with each other.
 
-    ``net.statemachine.idempotency`` stores a record for each key, an index that finds the records, and a row
-    for each user with the totals of that user's records.
+    ``net.statemachine.calls.idempotency`` stores a record for each key, an index that finds the records, and
+    a row for each user with the totals of that user's records.
     """
     exported = await export(feature, "gate")
     records = [_parse_key_record(row) for row in exported.rows if row.group == "/keys"]

@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import json
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload

@@ -8,9 +8,9 @@ from typing import Any, Final
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine import timers
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
+from tercet.net.statemachine.rows import timers
 from tercet.sim.common.objects import ObjectId
 
 from ..base import FeatureClient, retry_if_unknown

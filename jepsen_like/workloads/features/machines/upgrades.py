@@ -16,8 +16,8 @@ import msgspec
 
 from tercet.core.rpc_errors import RpcError
 from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command, query
-from tercet.net.statemachine.definition import definition_of
 from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload

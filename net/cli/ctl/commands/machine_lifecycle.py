@@ -19,8 +19,8 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.real.part_file import PartFile
-from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
-from tercet.net.statemachine.lifecycle import ROWS_MAX, SUPERSEDED
+from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
+from tercet.net.statemachine.admin.lifecycle import ROWS_MAX, SUPERSEDED
 
 from ..blocking_client import BlockingClient
 from ..calls import report_error

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tercet.core.etcd.snapshot import Import
     from tercet.net.client.snapshot_download import Download
     from tercet.net.startup.restore import RestoreOptions
-    from tercet.net.statemachine.inspection import Summary
+    from tercet.net.statemachine.admin.inspection import Summary
 
 _LOGIN_ADVICE: Final = (
     "a login with a password needs a quorum; without one, pass the client certificate of a user with the root"
@@ -147,8 +147,8 @@ def _machines(source: Import) -> list[Summary]:
 
     if not any(source.machines()):
         return []
-    from tercet.net.statemachine.backup_rows import machine_rows_of
-    from tercet.net.statemachine.inspection import summarize
+    from tercet.net.statemachine.admin.backup_rows import machine_rows_of
+    from tercet.net.statemachine.admin.inspection import summarize
 
     try:
         return summarize(machine_rows_of(source))

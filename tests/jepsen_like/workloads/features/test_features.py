@@ -56,11 +56,11 @@ from tercet.net.replica.read_index import Done, ReadIndexQueue
 from tercet.net.replica.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller
 from tercet.net.server.services.concurrency import LockQueue, Waiter
-from tercet.net.statemachine import crash_guard, subscriptions, transaction
-from tercet.net.statemachine.activation import Activation
-from tercet.net.statemachine.conversion import StampedCodec
-from tercet.net.statemachine.idempotency import IdempotencyKeys
-from tercet.net.statemachine.timers import TimerQueue
+from tercet.net.statemachine.calls import crash_guard, subscriptions, transaction
+from tercet.net.statemachine.calls.idempotency import IdempotencyKeys
+from tercet.net.statemachine.deployment.activation import Activation
+from tercet.net.statemachine.evolution.conversion import StampedCodec
+from tercet.net.statemachine.rows.timers import TimerQueue
 from tercet.sim.common.objects import ObjectKind
 from tercet.sim.faults.catalog import Fault
 

@@ -16,8 +16,8 @@ from tercet.jepsen_like.workloads.features.machines import retries
 from tercet.jepsen_like.workloads.features.machines.requests import auth_status
 from tercet.jepsen_like.workloads.recorder import Recorder
 from tercet.net.client.rpc import RpcClient
-from tercet.net.statemachine import idempotency, sessions
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.calls import idempotency, sessions
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.proxy import Proxy, Request, proxied
 

@@ -62,7 +62,7 @@ def test_missing_check_of_the_version_is_found(
 
 
 def test_unconverted_result_of_an_idempotency_key_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    function = "tercet.net.statemachine.idempotency.stored_result_for"
+    function = "tercet.net.statemachine.calls.idempotency.stored_result_for"
     monkeypatch.setattr(function, lambda active, calls, result, version: result)
     assert any("a caller of version" in run_rollout(seed).reason for seed in SEEDS)
 

@@ -27,7 +27,7 @@ from tercet.net.client.rpc.errors import (
     SessionExpired,
 )
 from tercet.net.client.rpc.retry import RETRY_SECONDS
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import RESPONSE_FULL
 
 from tests.support.net.client.proxy import (

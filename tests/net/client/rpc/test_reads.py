@@ -15,7 +15,7 @@ from tercet.core.rpc_errors import PERMISSION_DENIED, TIMEOUT
 from tercet.core.wire.proto.machines_pb2 import CallManyRequest
 from tercet.jepsen_like.workloads.features.base import OpenClient
 from tercet.net.client.rpc.reads import BATCH_READS_MAX
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.proxy import Proxy, Request, about, after, forward, hang, proxied, takes
 

@@ -31,7 +31,7 @@ from tercet.net.server.diagnostics.summary import (
     LoggedCommand,
     summarize_command,
 )
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import DiskLogFile
 from tercet.sim.cluster import Cluster

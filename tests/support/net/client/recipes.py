@@ -25,7 +25,7 @@ from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import Event, WatchBatch
 from tercet.net.client.rpc.watch import Watch
 from tercet.net.common.task_events import TaskEvent
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.world import World
 from tercet.sim.simulation import Simulation
 

@@ -14,15 +14,15 @@ from tercet.core.auth.values import Identity
 from tercet.core.command import Command, encode_command
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry
-from tercet.net.statemachine.compatibility import contents_of, why_unreadable
-from tercet.net.statemachine.crash_guard import CrashGuard
-from tercet.net.statemachine.definition import Definition, definition_of
+from tercet.net.statemachine.calls.crash_guard import CrashGuard
+from tercet.net.statemachine.calls.idempotency import RETENTION_SECONDS
+from tercet.net.statemachine.calls.requests import Action, Calls, Request
+from tercet.net.statemachine.classes.definition import Definition, definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Batch, Progress
 from tercet.net.statemachine.evaluator.evaluator import Evaluator
-from tercet.net.statemachine.idempotency import RETENTION_SECONDS
-from tercet.net.statemachine.layout import Time
-from tercet.net.statemachine.requests import Action, Calls, Request
+from tercet.net.statemachine.evolution.compatibility import contents_of, why_unreadable
+from tercet.net.statemachine.rows.layout import Time
 from tercet.net.world import InlineUserCode
 from tercet.sim.testbed.world import SimulatedWorld
 

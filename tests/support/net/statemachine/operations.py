@@ -13,7 +13,7 @@ from tercet.core.wire.proto.machines_pb2 import (
     ManageRequest,
     ManageResponse,
 )
-from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv
 

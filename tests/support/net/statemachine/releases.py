@@ -11,7 +11,7 @@ import msgspec
 import tercet
 from tercet.core.mvcc.incremental import finish
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.inspection import inspect
+from tercet.net.statemachine.admin.inspection import inspect
 
 from .harness import Harness
 

@@ -11,8 +11,8 @@ from tercet.jepsen_like.campaign.pool import Pool
 from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
-from tercet.net.statemachine.layout import TIMERS, PendingRows, Timer
-from tercet.net.statemachine.timers import TimerQueue
+from tercet.net.statemachine.rows.layout import TIMERS, PendingRows, Timer
+from tercet.net.statemachine.rows.timers import TimerQueue
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan

@@ -14,10 +14,10 @@ import msgspec
 
 from tercet.core.group import Group
 
-from .compatibility import contents_of, renumbered_enum, why_unreadable
-from .definition import Definition, definition_of
-from .layout import SCHEMAS
-from .schema import Schema
+from ..classes.definition import Definition, definition_of
+from ..evolution.compatibility import contents_of, renumbered_enum, why_unreadable
+from ..evolution.schema import Schema
+from ..rows.layout import SCHEMAS
 
 
 def why_misread(machine: type[Any], groups: Mapping[str, Group], writes_max: int) -> str:

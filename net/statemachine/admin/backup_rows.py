@@ -18,7 +18,8 @@ from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.snapshot import Import
 from tercet.core.group import Group
 
-from .layout import (
+from ..evolution.schema import Schema
+from ..rows.layout import (
     EVENTS,
     NEWEST_EVENTS,
     OPERATIONS,
@@ -30,10 +31,9 @@ from .layout import (
     Timer,
     short_key,
 )
+from ..rows.timers import TimerQueue
+from ..values.shape import Shape
 from .operations import Operation
-from .schema import Schema
-from .shape import Shape
-from .timers import TimerQueue
 
 _EVENT_TYPES: Final = "/event-types"
 _EARLY_SCHEMA_FIELDS: Final = 6

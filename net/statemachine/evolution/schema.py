@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
+from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field
+from ..values.shape import TABLE, UNION, VERSION_MAX, Shape
 from .enums import enum_problem, has_numbered_enum
-from .layout import EVENTS, SCHEMAS, TIMERS, is_field
-from .shape import TABLE, UNION, VERSION_MAX, Shape
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)

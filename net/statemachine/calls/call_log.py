@@ -7,10 +7,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 from tercet.core.rpc_errors import Status
 
-from ..world import Interrupted, Probe
-from .definition import Definition
-from .errors import Failure, unexpected_failure
-from .jobs.methods import is_built_in
+from ...world import Interrupted, Probe
+from ..classes.definition import Definition
+from ..errors import Failure, unexpected_failure
+from ..jobs.methods import is_built_in
 from .transaction import Outcome, Transaction
 
 #: Work for ``World.user_code``.

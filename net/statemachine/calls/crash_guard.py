@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from ..world import Interrupted, UserCode
+from ...world import Interrupted, UserCode
 from .call_log import CallLog
 from .transaction import Outcome, Transaction
 

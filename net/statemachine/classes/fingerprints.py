@@ -13,8 +13,8 @@ from zlib import crc32
 
 import msgspec
 
-from .declare import Method
-from .layout import ATTEMPTS, PendingRows, Rows
+from ..declare import Method
+from ..rows.layout import ATTEMPTS, PendingRows, Rows
 
 
 def fingerprint_of(*values: object) -> int:

@@ -21,18 +21,28 @@ from tercet.core.mvcc.incremental import Pace, Steps
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .codec import encode
-from .conversion import split_stamp
-from .jobs.rows import JobState, JobStatus, field_of, part_name
-from .jobs.stored import INCONSISTENT_ROWS, CancelledAttempt, StoredJobs, stored_job_tables
-from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_event_number, stored_time
+from ..calls.subscriptions import SUBSCRIPTIONS, positions
+from ..deployment.rewrite import locate_values, rewrite_position
+from ..evolution.conversion import split_stamp
+from ..evolution.schema import Schema
+from ..jobs.rows import JobState, JobStatus, field_of, part_name
+from ..jobs.stored import INCONSISTENT_ROWS, CancelledAttempt, StoredJobs, stored_job_tables
+from ..rows.layout import (
+    EVENTS,
+    SCHEMAS,
+    TIMERS,
+    Event,
+    Timer,
+    event_key,
+    is_field,
+    last_event_number,
+    stored_time,
+)
+from ..rows.table_keys import KeyCodec, decode_key, key_type_of
+from ..values.codec import encode
+from ..values.shape import TABLE
 from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
-from .rewrite import locate_values, rewrite_position
-from .schema import Schema
-from .shape import TABLE
-from .subscriptions import SUBSCRIPTIONS, positions
-from .table_keys import KeyCodec, decode_key, key_type_of
 
 #: Elements per page.
 LIMIT_DEFAULT: Final = 100

@@ -26,11 +26,11 @@ from uuid import UUID
 
 import msgspec
 
-from .codec import FROZEN_DICT, field_names, is_record_class, reject_omitted_defaults
-from .declare import Field, Method
-from .hints import check_resolved, signature
-from .models import create_decoder
-from .table import Table
+from ..declare import Field, Method
+from ..rows.table import Table
+from ..values.codec import FROZEN_DICT, field_names, is_record_class, reject_omitted_defaults
+from ..values.hints import check_resolved, signature
+from ..values.models import create_decoder
 
 #: Values of these types hold no state of an application.
 _STATELESS_TYPES: Final = (

@@ -15,7 +15,7 @@ from tercet.core.group import Group
 from tercet.core.machine_rows import decode_writes
 from tercet.core.rpc_errors import RpcRejected, Status
 
-from .layout import OPERATIONS, SCHEMAS
+from ..rows.layout import OPERATIONS, SCHEMAS
 
 #: Occurs in every entry that starts or ends an operation.
 OPERATIONS_MARK: Final = OPERATIONS.encode()

@@ -25,12 +25,14 @@ from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .codec import encode
-from .compatibility import Candidate, contents_of, why_unreadable
-from .fingerprints import reset_attempts
-from .idempotency import check_imported_key_row, shift_imported_key_row
-from .jobs.stored import imported_table_row
-from .layout import (
+from ..calls.idempotency import check_imported_key_row, shift_imported_key_row
+from ..calls.subscriptions import SUBSCRIPTIONS, without_consumer
+from ..classes.fingerprints import reset_attempts
+from ..deployment.rewrite import Position
+from ..evolution.compatibility import Candidate, contents_of, why_unreadable
+from ..evolution.schema import Contents, Schema
+from ..jobs.stored import imported_table_row
+from ..rows.layout import (
     COMPLETED,
     EVENTS,
     INITIAL,
@@ -47,12 +49,10 @@ from .layout import (
     event_key,
     short_key,
 )
+from ..rows.table_keys import decode_key
+from ..rows.timers import TimerQueue
+from ..values.codec import encode
 from .operations import Operation, groups_of, require_schema_row, stored_operations
-from .rewrite import Position
-from .schema import Contents, Schema
-from .subscriptions import SUBSCRIPTIONS, without_consumer
-from .table_keys import decode_key
-from .timers import TimerQueue
 
 #: The rows that one entry imports, moves or deletes.
 ROWS_MAX: Final = 1000

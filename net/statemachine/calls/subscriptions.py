@@ -19,8 +19,8 @@ from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .errors import NOT_HELD, Failure
-from .layout import EVENTS, EventLog, PendingRows, Rows
+from ..errors import NOT_HELD, Failure
+from ..rows.layout import EVENTS, EventLog, PendingRows, Rows
 from .requests import SubscriptionChange
 
 #: This follows the name of a state machine.

@@ -23,10 +23,10 @@ from msgspec import UNSET, UnsetType, json, msgpack
 from tercet.core.errors import Rejected
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .conversion import split_stamp, stamp_prefix
-from .layout import EVENTS, event_key
+from ..evolution.conversion import split_stamp, stamp_prefix
+from ..rows.layout import EVENTS, event_key
+from ..rows.table_keys import KeyCodec, decode_key
 from .preview import complete_json
-from .table_keys import KeyCodec, decode_key
 
 EXPORT_FORMAT: Final = 1
 _LINE_BYTES_MAX: Final = 256 << 20

@@ -1,0 +1,7 @@
+"""One call of a command or a query. Start with ``transaction``, which runs the user's method.
+
+``requests`` has the messages between a member and the leader. ``sessions`` and ``idempotency`` apply a
+retried command only once, and ``subscriptions`` stores the positions of the consumers of events.
+``versions`` and ``callers`` reject a caller whose class would misread a value. ``call_log`` and
+``crash_guard`` record what ran, and give up a call that keeps stopping the member.
+"""
