@@ -253,6 +253,14 @@ def test_package_docstring_repeats_its_layers_contract(package: str) -> None:
     assert [row.split() for row in rows] == [row.split(" | ") for row in layers]
 
 
+def test_docstring_of_the_state_machines_repeats_their_layers_contract() -> None:
+    contracts = project()["tool"]["importlinter"]["contracts"]
+    (layers,) = (one["layers"] for one in contracts if one.get("containers") == ["tercet.net.statemachine"])
+    table = (ROOT / "net/statemachine/__init__.py").read_text().partition("::\n\n")[2].partition("\n\n")[0]
+    names = [row.strip().partition("   ")[0].split() for row in table.splitlines()]
+    assert names == [row.split(" | ") for row in layers]
+
+
 def test_map_of_net_lists_its_few_entries_in_the_order_of_their_layers() -> None:
     contracts = project()["tool"]["importlinter"]["contracts"]
     (layers,) = (one["layers"] for one in contracts if one.get("containers") == ["tercet.net"])

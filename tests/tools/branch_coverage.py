@@ -31,7 +31,8 @@ _AREAS: Final[Mapping[str, str]] = {
     "net/statemachine/standalone.py net/statemachine/admin/export_file.py": "",
     "net/statemachine/classes/class_checks.py net/statemachine/declare.py "
     "net/statemachine/classes/definition.py net/statemachine/values/models.py": "class definitions",
-    "net/statemachine/values/constraints.py": "class definitions",
+    "net/statemachine/values/constraints.py net/statemachine/values/records.py "
+    "net/statemachine/values/type_rules.py": "class definitions",
     "core/raft/snapshot.py net/peers/snapshot*": "snapshots",
     "core/raft/initial_state.py core/wal/reader.py net/startup/recovery.py */startup_gate.py": "recovery",
     "core/raft/* net/replica/*": "Raft",

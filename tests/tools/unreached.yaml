@@ -146,7 +146,6 @@ net/statemachine/values/codec.py:
   _keys_of_models_in: No workload uses Pydantic, which is optional.
   _equality_key: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
-  _field_names_of_class: No workload uses Pydantic, which is optional.
 net/statemachine/evolution/compatibility.py:
   _field_problem: No table outgrows a dict.
   _oversized_dict_problem: No table outgrows a dict.

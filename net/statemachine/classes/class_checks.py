@@ -28,9 +28,11 @@ import msgspec
 
 from ..declare import Field, Method
 from ..rows.table import Table
-from ..values.codec import FROZEN_DICT, field_names, is_record_class, reject_omitted_defaults
-from ..values.hints import check_resolved, signature
+from ..values.codec import FROZEN_DICT
+from ..values.hints import signature
 from ..values.models import create_decoder
+from ..values.records import record_of
+from ..values.type_rules import check_resolved, reject_omitted_defaults
 
 #: Values of these types hold no state of an application.
 _STATELESS_TYPES: Final = (
@@ -144,21 +146,11 @@ def _is_immutable(value: Any) -> bool:
         return all(map(_is_immutable, value))
     if isinstance(value, (MappingProxyType, FROZEN_DICT)):
         return all(map(_is_immutable, value.values()))
-    if not _is_frozen(type(value)):
+    record = record_of(type(value))
+    if record is None or not record.is_frozen:
         return False
     # A frozen record, such as a dataclass, may still hold a mutable value.
-    names = field_names(value) or ()
-    return all(_is_immutable(getattr(value, name)) for name in names)
-
-
-def _is_frozen(cls: Any) -> bool:
-    """Return whether a class is a frozen Struct, dataclass or Pydantic model."""
-    for attribute in ("__struct_config__", "__dataclass_params__"):
-        options = getattr(cls, attribute, None)
-        if options:
-            return bool(options.frozen)
-    pydantic_config = getattr(cls, "model_config", {})
-    return bool(pydantic_config.get("frozen"))
+    return all(_is_immutable(getattr(value, name)) for name in record.names)
 
 
 def _functions_of(value: Any) -> Iterator[Any]:
@@ -311,6 +303,12 @@ def event_classes(machine: type) -> dict[str, type]:
     return classes
 
 
+def can_be_event(cls: Any) -> bool:
+    """Return whether ``cls`` is a record other than a tuple or a dict, whose class an event can name."""
+    record = record_of(cls)
+    return record is not None and record.is_object
+
+
 def _declared_or_emitted_classes(machine: type) -> tuple[type, ...]:
     """Return the attribute ``events`` of a class. Raises ``TypeError`` if it is malformed.
 
@@ -321,7 +319,7 @@ def _declared_or_emitted_classes(machine: type) -> tuple[type, ...]:
     # A field or a method may just happen to be called "events".
     if declared is None or _is_descriptor(declared):
         return tuple(_emitted_classes(members))
-    if not isinstance(declared, tuple) or not all(map(is_record_class, declared)):
+    if not isinstance(declared, tuple) or not all(map(can_be_event, declared)):
         raise TypeError(
             f"{machine.__name__}.events must be a tuple of dataclasses, Structs or Pydantic models, as in "
             f"events = (Paid,), got {declared!r}"
@@ -356,7 +354,7 @@ def _classes_emitted_by(function: Any) -> Iterator[type]:
         if attribute_access.argval != "emit":
             continue
         loaded_object = _first_loaded_object(unwrap(function), argument_instructions)
-        if is_record_class(loaded_object):
+        if can_be_event(loaded_object):
             yield loaded_object
 
 

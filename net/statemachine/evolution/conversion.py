@@ -415,8 +415,11 @@ class StampedCodec(Codec):
         except TypeError:
             return None
 
-    def check(self, value: Any, data: bytes, stored_models: StoredModels | None = None) -> bytes:
-        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
+    def has_untyped_datetime(self, value: Any) -> bool:
+        return self._base.has_untyped_datetime(value)
+
+    def check_encoding(self, value: Any, data: bytes, stored_models: StoredModels | None) -> None:
+        """Raise ``TypeError`` unless ``data``, the encoding of ``value``, decodes to ``value``."""
         # The base codec does the check, but it knows only the declared type, and ``data`` has two additions.
         # The stamp is a prefix, which can be cut off. Hidden attributes are inside the records. To remove
         # those, the value must be encoded again.
@@ -424,8 +427,7 @@ class StampedCodec(Codec):
             base_encoding = self._base.encode(value)
         else:
             base_encoding = data[len(self._stamp_prefix) :]
-        self._base.check(value, base_encoding, stored_models)
-        return data
+        self._base.check_encoding(value, base_encoding, stored_models)
 
     def _remember_stored_forms(
         self, shape: Shape, plain: Any, typed: Any, enclosing: EnclosingRecords

@@ -14,7 +14,8 @@ from types import NoneType
 from typing import Any, Final, get_args, get_origin
 from uuid import UUID
 
-from .models import is_model, outermost_models
+from .records import is_model
+from .type_rules import records_in
 
 _SCALAR_SCHEMAS: Final = {
     "bool": bool, "int": int, "float": float, "str": str, "bytes": bytes, "date": date, "datetime": datetime,
@@ -32,7 +33,7 @@ _HARMLESS_KEYS: Final = frozenset({
 
 def has_only_constraints(annotation: Any) -> bool:
     """Return whether a type has models, and their validation changes no value that it accepts."""
-    models = outermost_models(annotation)
+    models = [record.cls for record in records_in(annotation) if record.is_model]
     return bool(models) and all(map(_model_preserves_values, models))
 
 

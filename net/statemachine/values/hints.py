@@ -8,22 +8,12 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import (
-    Annotated,
     Any,
-    ClassVar,
-    ForwardRef,
-    Literal,
-    TypeVar,
-    get_args,
-    get_origin,
     get_type_hints,
 )
-
-from .codec import is_record_class
-from .models import is_model, model_fields
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
@@ -31,10 +21,6 @@ if sys.version_info >= (3, 14):
 
 class UnresolvedType(TypeError):
     """An annotation names a type that is not defined, or not yet."""
-
-
-class TypeParameter(TypeError):
-    """An annotation contains a type parameter, which msgspec would treat as ``Any``."""
 
 
 def own_annotations(cls: type) -> dict[str, Any]:
@@ -80,73 +66,3 @@ def method_types(function: Callable[..., Any], *, include_extras: bool = False) 
 def _declared_parameters(owner: object) -> tuple[Any, ...]:
     """Return the ``T`` of ``class Box[T]`` or ``def first[T]`` (PEP 695)."""
     return getattr(owner, "__type_params__", ())
-
-
-def check_resolved(annotation: Any, where: str) -> None:
-    """Raise ``TypeError`` if a type has a recursive alias, or ``TypeParameter``, at any level.
-
-    Args:
-        where: Names the annotation in the message.
-    """
-    seen_records: set[type] = set()
-
-    def visit(kind: Any, bound: tuple[Any, ...], aliases: tuple[Any, ...]) -> None:
-        """``bound`` has the type parameters with an argument, and ``aliases`` those being expanded."""
-        origin = get_origin(kind) or kind
-        if origin is Literal or kind is getattr(sys.modules.get("pydantic"), "JsonValue", None):
-            return
-        if isinstance(kind, TypeVar) and kind not in bound:
-            raise TypeParameter(
-                f"{where} has the type parameter {kind.__name__}: declare it with a concrete type. A "
-                "subclass of a generic state machine must declare such fields and methods again"
-            )
-        # ``get_type_hints`` leaves a reference unresolved where an alias refers to itself.
-        if isinstance(kind, ForwardRef) or origin in aliases:
-            name = kind.__forward_arg__ if isinstance(kind, ForwardRef) else origin.__name__
-            raise TypeError(f"{where} has the recursive alias {name}: use a dataclass that refers to itself")
-        arguments = get_args(kind)[:1] if origin is Annotated else get_args(kind)
-        for argument in arguments:
-            visit(argument, bound, aliases)
-
-        if hasattr(origin, "__supertype__"):  # a ``NewType``
-            visit(origin.__supertype__, bound, aliases)
-        elif hasattr(origin, "__value__"):  # a ``type`` statement
-            visit(origin.__value__, _declared_parameters(origin) if arguments else (), (*aliases, origin))
-        elif _has_attributes(origin):
-            if _parameters(origin) and not arguments and not set(_parameters(origin)) <= set(bound):
-                name = origin.__name__
-                raise TypeParameter(f"{where} has the generic class {name} without types: write {name}[...]")
-            if origin not in seen_records:
-                seen_records.add(origin)
-                for attribute in _attribute_types(origin):
-                    visit(attribute, (*_parameters(origin), *_bound_by_bases(origin)), ())
-
-    visit(annotation, (), ())
-
-
-def _parameters(cls: Any) -> tuple[Any, ...]:
-    """Return the type parameters of a class that have no argument."""
-    if hasattr(cls, "__pydantic_generic_metadata__"):
-        return tuple(cls.__pydantic_generic_metadata__["parameters"])
-    return getattr(cls, "__parameters__", ())
-
-
-def _bound_by_bases(cls: Any) -> Iterator[Any]:
-    """Yield the type parameters that get an argument by inheritance, as in ``class IntBox(Box[int])``."""
-    for base in vars(cls).get("__orig_bases__", cls.__bases__):
-        origin = get_origin(base) or base
-        if get_args(base):
-            yield from _parameters(origin)
-        if isinstance(origin, type):  # ``NamedTuple`` and ``TypedDict`` are functions
-            yield from _bound_by_bases(origin)
-
-
-def _has_attributes(kind: Any) -> bool:
-    """Return whether ``kind`` is a record, which includes a ``NamedTuple`` and a ``TypedDict``."""
-    return is_record_class(kind) or hasattr(kind, "_fields") or hasattr(kind, "__required_keys__")
-
-
-def _attribute_types(record: Any) -> list[Any]:
-    if is_model(record):
-        return [field.annotation for field in model_fields(record).values()]
-    return [kind for kind in get_type_hints(record).values() if get_origin(kind) is not ClassVar]

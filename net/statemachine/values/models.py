@@ -19,17 +19,24 @@ from __future__ import annotations
 
 import sys
 from collections import abc
-from collections.abc import Callable, Container, Iterator, Mapping
-from dataclasses import MISSING, fields, is_dataclass
-from datetime import date, datetime
+from collections.abc import Callable, Container, Mapping
 from enum import Enum
 from functools import lru_cache, partial
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict
+
+from .records import Record, RecordField, RecordKind, record_of
+from .type_rules import (
+    alias_target,
+    constrained_base,
+    has_models,
+    reject_ignored_declarations,
+    reject_unsupported_classes,
+)
 
 #: Turns a generated Struct into its original class. The second argument is as for ``_WireTypes.restore``.
 _Restorer = Callable[[Any, Container[Any] | None], Any]
@@ -40,16 +47,10 @@ _CONTAINERS: Final = (
     list, tuple, set, frozenset, dict, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set,
     abc.MutableSet, abc.Mapping, abc.MutableMapping,
 )  # fmt: skip
-#: Pydantic's annotations that only constrain the values of another type.
-_BASE_OF_CONSTRAINED_TYPE: Final = {
-    "EmailStr": str, "PastDate": date, "FutureDate": date, "AwareDatetime": datetime,
-    "NaiveDatetime": datetime, "PastDatetime": datetime, "FutureDatetime": datetime,
-}  # fmt: skip
-
-
-def is_model(kind: Any) -> bool:
-    """Return whether ``kind`` is a Pydantic model or a Pydantic dataclass."""
-    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
+#: The records for which a generated Struct can stand.
+_REPLACEABLE_KINDS: Final = (
+    RecordKind.PYDANTIC_MODEL, RecordKind.PYDANTIC_DATACLASS, RecordKind.DATACLASS, RecordKind.STRUCT,
+)  # fmt: skip
 
 
 def model_as_dict(value: Any) -> Mapping[str, Any]:
@@ -64,9 +65,10 @@ def model_as_dict(value: Any) -> Mapping[str, Any]:
 
 @lru_cache(1024)
 def _field_names_of_model(kind: Any) -> tuple[str, ...]:
-    if not is_model(kind):
+    record = record_of(kind)
+    if record is None or not record.is_model:
         raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
-    return tuple(kind.__pydantic_fields__)
+    return record.names
 
 
 def model_as_given(value: Any) -> dict[str, Any]:
@@ -113,18 +115,6 @@ def _is_single_literal(annotation: Any) -> bool:
     return get_origin(annotation) is Literal and len(get_args(annotation)) == 1
 
 
-def has_models(annotation: Any) -> bool:
-    """Return whether a model occurs anywhere in an annotation. Raises ``NameError`` if it is unresolved."""
-    return bool(outermost_models(annotation))
-
-
-def outermost_models(annotation: Any) -> list[Any]:
-    """Return the models in an annotation, except those inside another model. May raise ``NameError``."""
-    if "pydantic" not in sys.modules:
-        return []
-    return [part for part in _annotations_in(annotation, seen={}) if is_model(part)]
-
-
 def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = False) -> Callable[..., Any]:
     """Return a function that decodes values of a type. It raises ``msgspec.DecodeError`` for invalid data.
 
@@ -137,14 +127,16 @@ def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = Fals
         TypeError: The type is not supported.
         NameError: The type refers to a class that is not defined yet.
     """
-    _reject_unsupported_parts(annotation)
+    reject_ignored_declarations(annotation)
     if not has_models(annotation):
+        reject_unsupported_classes(annotation)
         return decoder_class(annotation).decode  # type: ignore[no-any-return]
     # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
     wire_types = _WireTypes(validate)
     wire_type = wire_types.wire_type(annotation)
+    reject_unsupported_classes(wire_type)
     decode_structs = decoder_class(wire_type).decode
-    restore = wire_types.restorers[wire_type] if _is_record(wire_type) else wire_types.restore
+    restore = wire_types.restorers[wire_type] if record_of(wire_type) else wire_types.restore
 
     def decode(data: bytes | str, exempt: Container[Any] | None = None) -> Any:
         return restore(decode_structs(data), exempt)
@@ -152,192 +144,12 @@ def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = Fals
     return decode
 
 
-def _reject_unsupported_parts(annotation: Any) -> None:
-    """Raise ``TypeError`` if a type contains a class that msgspec cannot store completely."""
-    for part in walk(type_info(annotation)):
-        # msgspec describes a class that it does not know as a ``CustomType``. That includes ``object``, which
-        # needs no decoding of its own.
-        if isinstance(part, types.CustomType) and part.cls is not object:
-            raise TypeError(_unsupported_type_message(part.cls))
-        # msgspec describes an attrs class as a ``DataclassType`` too.
-        if isinstance(part, types.DataclassType) and hasattr(part.cls, "__attrs_attrs__"):
-            _reject_private_fields(part)
-
-
-def _reject_private_fields(attrs_class: types.DataclassType) -> None:
-    """Raise ``TypeError`` if an attrs class has a field such as ``_total``, which msgspec does not encode."""
-    for field in attrs_class.fields:
-        if field.name.startswith("_"):
-            raise TypeError(f"{attrs_class.cls.__name__}.{field.name} would be lost: make it public")
-
-
-def type_info(annotation: Any) -> types.Type:
-    """Like ``msgspec.inspect.type_info``. A model is a ``StructType`` whose ``cls`` is the model."""
+def wire_type_info(annotation: Any) -> tuple[types.Type, dict[Any, Any]]:
+    """Return msgspec's description of the wire type, and the user's class for each generated Struct in it."""
     if "pydantic" not in sys.modules:
-        return types.type_info(annotation)
-    wire = _WireTypes(validate=False)
-    info = types.type_info(wire.wire_type(annotation))
-    # The description refers to the generated Structs. Put the user's classes back in their place.
-    for part in walk(info):
-        if isinstance(part, types.StructType) and part.cls in wire.originals:
-            part.cls = wire.originals[part.cls]
-    return info
-
-
-def walk(info: types.Type) -> Iterator[types.Type]:
-    """Yield a type and each of its component types once. A type may be recursive."""
-    # msgspec describes a type by Structs (``Type`` and ``Field``) whose attributes hold others, or tuples of
-    # others. This visits all attributes, and ignores those that hold anything else.
-    stack: list[Any] = [info]
-    seen: dict[int, Any] = {}  # by ``id``, because the nodes are not hashable
-    while stack:
-        node = stack.pop()
-        if isinstance(node, tuple):
-            stack.extend(node)
-        elif isinstance(node, types.Type | types.Field) and id(node) not in seen:
-            seen[id(node)] = node
-            if isinstance(node, types.Type):
-                yield node
-            stack.extend(getattr(node, name) for name in node.__struct_fields__)
-
-
-def _unsupported_type_message(cls: Any) -> str:
-    """Return the error message for a class that cannot be encoded."""
-    name = getattr(cls, "__name__", cls)
-    if is_model(cls):
-        # A model is normally replaced by a generated Struct. msgspec sees the model itself only if it is
-        # inside one of these classes, in which ``wire_type`` replaces nothing.
-        holders = "NamedTuple, TypedDict, attrs class or generic dataclass"
-        return f"the model {name} cannot be in a {holders}: put it in a model or a plain dataclass"
-    return (
-        f"the type {name} is not supported: use numbers, str, bytes, dates, Decimal, UUID, enums, list, set, "
-        "tuple, dict, dataclasses, msgspec.Struct or Pydantic models"
-    )
-
-
-def _alias_target(annotation: Any) -> Any:
-    """Return what a ``NewType`` or a ``type`` statement stands for; None for any other annotation."""
-    if hasattr(annotation, "__supertype__"):
-        return annotation.__supertype__
-    return getattr(annotation, "__value__", None)
-
-
-def _is_record(kind: Any) -> bool:
-    if not isinstance(kind, type):
-        return False
-    return is_model(kind) or is_dataclass(kind) or issubclass(kind, msgspec.Struct)
-
-
-def _annotations_in(annotation: Any, seen: dict[int, Any]) -> Iterator[Any]:
-    """Yield an annotation and all annotations in it once, except those inside a model.
-
-    Args:
-        seen: The annotations that were already yielded, by ``id``.
-    """
-    if id(annotation) in seen:
-        return
-    # A type may be recursive. Storing the annotation itself keeps its ``id`` from being reused.
-    seen[id(annotation)] = annotation
-    yield annotation
-    target = _alias_target(annotation)
-    if target:
-        yield from _annotations_in(target, seen)
-    is_dataclass_or_struct = _is_record(annotation) and not is_model(annotation)
-    if is_dataclass_or_struct:  # its fields may hold models
-        parts = [attribute.kind for attribute in _attributes_of(annotation)]
-    else:
-        parts = list(get_args(annotation))  # such as ``int`` in ``list[int]``
-    for part in parts:
-        yield from _annotations_in(part, seen)
-
-
-class _Attribute(NamedTuple):
-    """A field of a model, a dataclass or a Struct."""
-
-    name: str
-    kind: Any  # its annotation
-    default: Any = msgspec.NODEFAULT
-    factory: Any = msgspec.NODEFAULT  # creates its default
-    encode_name: str | None = None  # its name in the encoding; None: ``name``
-
-    def as_field(self) -> Any:
-        """Return the declaration of this field in a Struct."""
-        if self.factory is msgspec.NODEFAULT:
-            return msgspec.field(default=self.default, name=self.encode_name)
-        return msgspec.field(default_factory=self.factory, name=self.encode_name)
-
-
-def _attributes_of(cls: Any) -> list[_Attribute]:
-    """Return the fields of a model, a Struct or a dataclass."""
-    if is_model(cls):
-        return [_model_attribute(name, field) for name, field in model_fields(cls).items()]
-    if issubclass(cls, msgspec.Struct):
-        return [
-            _Attribute(field.name, field.type, field.default, field.default_factory, field.encode_name)
-            for field in msgspec.structs.fields(cls)
-        ]
-    return _dataclass_attributes(cls)
-
-
-def _dataclass_attributes(cls: Any) -> list[_Attribute]:
-    """Return the fields of a dataclass, with msgspec's ``NODEFAULT`` in place of ``MISSING``."""
-    hints = get_type_hints(cls, include_extras=True)
-    attributes = []
-    for field in fields(cls):
-        default = msgspec.NODEFAULT if field.default is MISSING else field.default
-        factory = msgspec.NODEFAULT if field.default_factory is MISSING else field.default_factory
-        attributes.append(_Attribute(field.name, hints[field.name], default, factory))
-    return attributes
-
-
-def _model_attribute(name: str, field: Any) -> _Attribute:
-    """Return the description of a field of a model, from Pydantic's ``FieldInfo`` for it."""
-    # Pydantic can pass the other fields to a default factory, but msgspec calls a factory without arguments.
-    # A field with such a factory therefore counts as required.
-    if field.is_required() or field.default_factory_takes_validated_data:
-        return _Attribute(name, field.annotation)
-    is_immutable = field.default is None or isinstance(field.default, int | float | str | bytes | Enum)
-    if is_immutable:
-        return _Attribute(name, field.annotation, default=field.default)
-    # Let Pydantic call the factory, or copy the default, for each instance.
-    return _Attribute(name, field.annotation, factory=partial(field.get_default, call_default_factory=True))
-
-
-def model_fields(cls: Any) -> dict[str, Any]:
-    """Return Pydantic's ``FieldInfo`` for each field of a model, by name.
-
-    Only fields are stored, so this raises ``TypeError`` if the model can hold any other state.
-    """
-    name = cls.__name__
-    if not cls.__pydantic_complete__:  # an annotation names a class that was defined after the model
-        _resolve_forward_references(cls)
-    private = getattr(cls, "__private_attributes__", None)
-    if private:
-        raise TypeError(f"the private attribute {name}.{min(private)} would be lost: make it a field")
-    if _pydantic_config(cls).get("extra") == "allow":
-        raise TypeError(
-            f'{name} has extra="allow", but only fields are stored: put the others in a dict field'
-        )
-    if getattr(cls, "__pydantic_root_model__", False):
-        raise TypeError(f"{name} is a RootModel: declare the type of its root, or a model with a named field")
-    return cls.__pydantic_fields__  # type: ignore[no-any-return]
-
-
-def _resolve_forward_references(model: Any) -> None:
-    """Have Pydantic complete a model that refers to a class which was defined after it."""
-    # The depth 0 keeps Pydantic from looking for names among the local variables of this function.
-    if is_dataclass(model):
-        sys.modules["pydantic.dataclasses"].rebuild_dataclass(model, _parent_namespace_depth=0)
-    else:
-        model.model_rebuild(_parent_namespace_depth=0)
-
-
-def _pydantic_config(cls: Any) -> dict[str, Any]:
-    """Return the configuration of a Pydantic model or a Pydantic dataclass."""
-    model_config: dict[str, Any] | None = getattr(cls, "model_config", None)
-    if model_config:
-        return model_config
-    return getattr(cls, "__pydantic_config__", {})
+        return types.type_info(annotation), {}
+    wire_types = _WireTypes(validate=False)
+    return types.type_info(wire_types.wire_type(annotation)), wire_types.originals
 
 
 class _WireTypes:
@@ -352,7 +164,7 @@ class _WireTypes:
         self.originals: dict[Any, Any] = {}
         self.restorers: dict[Any, _Restorer] = {}  # by generated Struct
 
-    def wire_type(self, annotation: Any, enclosing_model: Any = None) -> Any:
+    def wire_type(self, annotation: Any, enclosing_model: Record | None = None) -> Any:
         """Return an annotation that msgspec can decode in place of ``annotation``.
 
         In it, a generated Struct replaces each model, and each record that contains one.
@@ -362,35 +174,27 @@ class _WireTypes:
         """
         origin = get_origin(annotation)
         arguments = get_args(annotation)
-        if annotation is sys.modules["pydantic"].JsonValue:
-            return Any  # this is a recursive alias for any JSON data, which msgspec decodes without a type
         if origin is Literal and enclosing_model is not None and isinstance(arguments[0], Enum):
             # msgspec does not support ``Literal[Color.RED]``. Decode any ``Color``; the model checks which.
             return type(arguments[0])
-        if origin is None and _alias_target(annotation):  # a ``NewType`` or a ``type`` statement
-            return self.wire_type(_alias_target(annotation), enclosing_model)
+        if origin is None and alias_target(annotation):  # a ``NewType`` or a ``type`` statement
+            return self.wire_type(alias_target(annotation), enclosing_model)
         if origin is Annotated:
-            return self._annotated_wire_type(arguments, enclosing_model)
+            annotated_type, *metadata = arguments
+            return Annotated[(self.wire_type(annotated_type, enclosing_model), *metadata)]
         if origin in (Union, UnionType):
             return self._union_wire_type(arguments, enclosing_model)
         if origin in _CONTAINERS and arguments:  # such as ``list[Order]``
             wire_arguments = tuple(self.wire_type(argument, enclosing_model) for argument in arguments)
             return origin[wire_arguments]
-        if _is_record(annotation) and has_models(annotation):
-            return self._struct_for(annotation, tag_field=None)
+        record = record_of(annotation) if origin is None else None  # no Struct stands for a ``Box[int]``
+        if record is not None and record.kind in _REPLACEABLE_KINDS and has_models(annotation):
+            return self._struct_for(record, tag_field=None)
         if enclosing_model is not None and isinstance(annotation, type):  # such as Pydantic's ``EmailStr``
             return _wire_class_in_model(annotation, enclosing_model)
         return annotation
 
-    def _annotated_wire_type(self, arguments: tuple[Any, ...], enclosing_model: Any) -> Any:
-        """Return the wire type of ``Annotated[*arguments]``, which keeps the metadata."""
-        annotated_type, *metadata = arguments
-        if enclosing_model is None:
-            # Outside a model, nothing would enforce a constraint that only Pydantic understands.
-            _reject_pydantic_constraints(metadata)
-        return Annotated[(self.wire_type(annotated_type, enclosing_model), *metadata)]
-
-    def _union_wire_type(self, alternatives: tuple[Any, ...], enclosing_model: Any) -> Any:
+    def _union_wire_type(self, alternatives: tuple[Any, ...], enclosing_model: Record | None) -> Any:
         """Return a union that msgspec can decode in place of a union with these alternatives.
 
         Each Pydantic model becomes a Struct. msgspec tells the Structs of a union apart by a tag, for which
@@ -399,68 +203,65 @@ class _WireTypes:
         Args:
             enclosing_model: The model that has a field of this union type; None outside a model.
         """
-        models = [alternative for alternative in alternatives if is_model(alternative)]
+        models = [record for record in map(record_of, alternatives) if record and record.is_model]
         tag_field = _find_discriminator(models)
         wire_types = []
         for alternative in alternatives:
-            if is_model(alternative):
-                wire_types.append(self._struct_for(alternative, tag_field))
+            record = record_of(alternative)
+            if record is not None and record.is_model and record.cls is alternative:
+                wire_types.append(self._struct_for(record, tag_field))
             else:
                 wire_types.append(self.wire_type(alternative, enclosing_model))
         return Union[tuple(wire_types)]  # noqa: UP007
 
-    def _struct_for(self, cls: Any, tag_field: str | None) -> Any:
+    def _struct_for(self, record: Record, tag_field: str | None) -> Any:
         """Return the Struct that stands for a record class, and generate it on first use.
 
         Args:
             tag_field: The field that distinguishes this model in a union; None if it needs none.
         """
-        if (cls, tag_field) in self._generated_structs:
-            return self._generated_structs[cls, tag_field]
+        if (record.cls, tag_field) in self._generated_structs:
+            return self._generated_structs[record.cls, tag_field]
         # msgspec stores the discriminator as the tag of the Struct, so it must not also be a field.
-        attributes = [attribute for attribute in _attributes_of(cls) if attribute.name != tag_field]
-        tag = {} if tag_field is None else {tag_field: _single_valued_fields(cls)[tag_field]}
-        struct = self._define_untyped_struct(cls, attributes, tag)
+        fields = [field for field in record.fields if field.name != tag_field]
+        tag = {} if tag_field is None else {tag_field: _single_valued_fields(record)[tag_field]}
+        struct = self._define_untyped_struct(record, fields, tag)
 
         # Register the Struct before deriving the types of its fields, which may refer to this very class.
-        self._generated_structs[cls, tag_field] = struct
-        self.originals[struct] = cls
-        self.restorers[struct] = self._plan_restorer(cls, attributes, tag)
+        self._generated_structs[record.cls, tag_field] = struct
+        self.originals[struct] = record.cls
+        self.restorers[struct] = self._plan_restorer(record, fields, tag)
         # The fields of a Pydantic model may have types, such as ``EmailStr``, that need special handling.
-        model = cls if is_model(cls) else None
-        struct.__annotations__ = {
-            attribute.name: self.wire_type(attribute.kind, model) for attribute in attributes
-        }
+        model = record if record.is_model else None
+        struct.__annotations__ = {field.name: self.wire_type(field.type, model) for field in fields}
         return struct
 
-    def _define_untyped_struct(self, cls: Any, attributes: list[_Attribute], tag: dict[str, Any]) -> Any:
-        """Define a Struct with the ``attributes`` of a record class, each of the type ``Any``.
+    def _define_untyped_struct(self, record: Record, fields: list[RecordField], tag: dict[str, Any]) -> Any:
+        """Define a Struct with the ``fields`` of a record class, each of the type ``Any``.
 
         The caller can set the types later, because msgspec reads them only when a decoder is created.
 
         Args:
             tag: The name and the value of the model's discriminator as the only item; empty if it needs none.
         """
-        options = _struct_options(cls, tag)
-        if self._validate and is_model(cls):
+        options = _struct_options(record, tag)
+        if self._validate and record.is_model:
             # For validation, Pydantic must see which fields were given, and apply its own defaults.
-            options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
-            attributes = [_with_unset_default(attribute, cls) for attribute in attributes]
-        untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
-        return msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
+            options["forbid_unknown_fields"] = _forbids_unknown_fields(record)
+            fields = [_with_unset_default(field, record) for field in fields]
+        untyped_fields = [(field.name, Any, _struct_field(field)) for field in fields]
+        return msgspec.defstruct(record.cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
 
-    def _plan_restorer(self, cls: Any, attributes: list[_Attribute], tag: dict[str, Any]) -> _Restorer:
+    def _plan_restorer(self, record: Record, fields: list[RecordField], tag: dict[str, Any]) -> _Restorer:
         """Return the restorer for the Struct that ``_define_untyped_struct`` defines from these arguments."""
         # A user's default factory may return the same list each time. ``restore`` gives each record a copy.
         visited_fields = [
-            attribute.name
-            for attribute in attributes
-            if has_models(attribute.kind) or _has_custom_factory(cls, attribute)
+            field.name for field in fields if has_models(field.type) or _has_custom_factory(record, field)
         ]
-        build = _plan_unvalidated_builder(cls)
-        validate = _plan_validation(cls, build) if self._validate and is_model(cls) else None
+        build = _plan_unvalidated_builder(record)
+        validate = _plan_validation(record, build) if self._validate and record.is_model else None
         # msgspec consumes the discriminator as a tag. This puts it back, at its position among the fields.
-        template = dict.fromkeys(cls.__pydantic_fields__) | tag if tag else None
+        template = dict.fromkeys(record.names) | tag if tag else None
 
         if not visited_fields and template is None and validate is None:
             return lambda struct, _: build(asdict(struct))
@@ -499,12 +300,19 @@ class _WireTypes:
         return value
 
 
-def _has_custom_factory(cls: Any, attribute: _Attribute) -> bool:
-    factory = cls.__pydantic_fields__[attribute.name].default_factory if is_model(cls) else attribute.factory
+def _struct_field(field: RecordField) -> Any:
+    """Return the declaration of a field in a generated Struct."""
+    if field.factory is msgspec.NODEFAULT:
+        return msgspec.field(default=field.default, name=field.stored_name)
+    return msgspec.field(default_factory=field.factory, name=field.stored_name)
+
+
+def _has_custom_factory(record: Record, field: RecordField) -> bool:
+    factory = record.cls.__pydantic_fields__[field.name].default_factory if record.is_model else field.factory
     return factory not in (None, msgspec.NODEFAULT, list, dict, set)
 
 
-def _wire_class_in_model(kind: type, model: Any) -> Any:
+def _wire_class_in_model(kind: type, model: Record) -> Any:
     """Return the class that msgspec decodes for a field of ``model`` whose type is the plain class ``kind``.
 
     That is ``kind`` itself, except for Pydantic's constrained types: ``EmailStr`` is decoded as ``str``, and
@@ -512,28 +320,27 @@ def _wire_class_in_model(kind: type, model: Any) -> Any:
     """
     # With ``use_enum_values``, Pydantic's validation replaces an enum member by its value. Stored models are
     # read without validation, so the field would hold the member instead.
-    if issubclass(kind, Enum) and _pydantic_config(model).get("use_enum_values"):
-        raise TypeError(f"{model.__name__} would be read back with enum members: remove use_enum_values")
-    if not kind.__module__.startswith("pydantic."):
-        return kind
-    if kind.__name__.startswith("Secret"):
+    name = model.cls.__name__
+    if issubclass(kind, Enum) and model.pydantic_config.get("use_enum_values"):
+        raise TypeError(f"{name} would be read back with enum members: remove use_enum_values")
+    if kind.__module__.startswith("pydantic.") and kind.__name__.startswith("Secret"):
         raise TypeError(
-            f"{model.__name__} has a {kind.__name__}, but the log would hold it in clear text: "
+            f"{name} has a {kind.__name__}, but the log would hold it in clear text: "
             "declare str or bytes, and store a hash or an encrypted value"
         )
-    return _BASE_OF_CONSTRAINED_TYPE.get(kind.__name__, kind)
+    return constrained_base(kind)
 
 
-def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments of ``msgspec.defstruct`` for the Struct that stands for ``cls``.
+def _struct_options(record: Record, tag: dict[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments of ``msgspec.defstruct`` for the Struct that stands for a record.
 
     Args:
         tag: The name and the value of the model's discriminator as the only item; empty if it needs none.
     """
     # A user's Struct that contains a model must keep its own encoding.
-    if issubclass(cls, msgspec.Struct):
+    if record.kind is RecordKind.STRUCT:
         names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
-        return {name: getattr(cls.__struct_config__, name) for name in names}
+        return {name: getattr(record.cls.__struct_config__, name) for name in names}
     if not tag:
         return {}
     [(tag_field, tag_value)] = tag.items()
@@ -542,53 +349,35 @@ def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
     return {"tag_field": tag_field, "tag": tag_value}
 
 
-def _forbids_unknown_fields(model: Any) -> bool:
+def _forbids_unknown_fields(model: Record) -> bool:
     """Return whether a caller's JSON for a model is rejected if it has a key that is not a field's name."""
     # A caller that sends an alias would otherwise get the default of the field without notice.
-    has_alias = any(field.validation_alias for field in model.__pydantic_fields__.values())
-    return has_alias or _pydantic_config(model).get("extra") == "forbid"
+    has_alias = any(field.validation_alias for field in model.cls.__pydantic_fields__.values())
+    return has_alias or model.pydantic_config.get("extra") == "forbid"
 
 
-def _with_unset_default(attribute: _Attribute, model: Any) -> _Attribute:
+def _with_unset_default(field: RecordField, model: Record) -> RecordField:
     """Make an optional field default to ``UNSET``, so that Pydantic sees that it was not given."""
-    if model.__pydantic_fields__[attribute.name].is_required():
-        return attribute
-    return _Attribute(attribute.name, attribute.kind, default=msgspec.UNSET)
+    if model.cls.__pydantic_fields__[field.name].is_required():
+        return field
+    return RecordField(field.name, field.type, default=msgspec.UNSET)
 
 
-def _reject_pydantic_constraints(metadata: list[Any]) -> None:
-    """Raise ``TypeError`` if an ``Annotated`` outside a model has a constraint that only Pydantic checks."""
-    for item in metadata:
-        package, _, _ = type(item).__module__.partition(".")
-        if package not in ("pydantic", "annotated_types"):
-            continue
-        # A ``Field(...)`` lists its constraints in ``metadata``, and is harmless if it has only a
-        # description. Any other object from these packages, such as ``Gt(0)``, is a constraint itself.
-        is_harmless_field = hasattr(item, "metadata") and not item.metadata
-        if not is_harmless_field:
-            raise TypeError(
-                f"Pydantic checks {item!r} only in a model: move it into one, or use msgspec.Meta"
-            )
-
-
-def _single_valued_fields(model: Any) -> dict[str, Any]:
+def _single_valued_fields(model: Record) -> dict[str, Any]:
     """Return the fields of a model that allow one value, with that value."""
-    return {
-        attribute.name: get_args(attribute.kind)[0]
-        for attribute in _attributes_of(model)
-        if _is_single_literal(attribute.kind)
-    }
+    return {field.name: get_args(field.type)[0] for field in model.fields if _is_single_literal(field.type)}
 
 
-def tag_enum(record: Any, tag_field: str) -> type[Enum] | None:
+def tag_enum(cls: Any, tag_field: str) -> type[Enum] | None:
     """Return the enum of a model's discriminator, as in ``Literal[Kind.CARD]``; None for any other tag."""
-    if not is_model(record):
+    record = record_of(cls)
+    if record is None or not record.is_model:
         return None
     tag = _single_valued_fields(record)[tag_field]
     return type(tag) if isinstance(tag, Enum) else None
 
 
-def _find_discriminator(models: list[Any]) -> str | None:
+def _find_discriminator(models: list[Record]) -> str | None:
     """Return the field that distinguishes the models of a union; None if there are fewer than two.
 
     Raises ``TypeError`` if no field does.
@@ -603,8 +392,8 @@ def _find_discriminator(models: list[Any]) -> str | None:
         }
         if len(distinct_values) == len(models):
             return name
-    union = " | ".join(model.__name__ for model in models)
-    example = models[0].__name__.lower()
+    union = " | ".join(model.cls.__name__ for model in models)
+    example = models[0].cls.__name__.lower()
     raise TypeError(
         f"the union {union} needs a discriminator: give each model a "
         f'field with its own value, such as kind: Literal["{example}"] = "{example}"'
@@ -612,17 +401,18 @@ def _find_discriminator(models: list[Any]) -> str | None:
 
 
 def _plan_validation(
-    model: Any, build_unvalidated: _Builder
+    record: Record, build_unvalidated: _Builder
 ) -> Callable[[dict[str, Any], Container[Any] | None], Any]:
     """Return a function that builds a model from its field values, and validates it unless it is exempt.
 
     The function raises ``msgspec.ValidationError`` with Pydantic's reasons.
     """
+    model = record.cls
     validate_python = model.__pydantic_validator__.validate_python
-    field_count = len(model.__pydantic_fields__)
+    field_count = len(record.names)
     optional_fields = [name for name, field in model.__pydantic_fields__.items() if not field.is_required()]
     # In strict mode, a Pydantic dataclass would accept only an instance, and not a dict of values.
-    strict = False if is_dataclass(model) else None
+    strict = False if record.is_dataclass else None
 
     def validate(values: dict[str, Any], exempt_models: Container[Any] | None) -> Any:
         """Remove the fields that were not given from ``values``, and return the model."""
@@ -653,11 +443,12 @@ def _describe_validation_errors(model: Any, errors: list[dict[str, Any]]) -> str
     return "; ".join(reasons)
 
 
-def _plan_unvalidated_builder(cls: Any) -> _Builder:
+def _plan_unvalidated_builder(record: Record) -> _Builder:
     """Return the builder of a Struct, a dataclass or a model. It runs no user code but ``__post_init__``."""
-    if issubclass(cls, msgspec.Struct):
+    cls = record.cls
+    if record.kind is RecordKind.STRUCT:
         return lambda values: cls(**values)
-    if is_dataclass(cls):
+    if record.is_dataclass:
         return partial(_build_dataclass, cls)
     # A model gets the four attributes that unpickling sets. Their descriptors bypass ``__setattr__``.
     slots = vars(sys.modules["pydantic"].BaseModel)
@@ -665,7 +456,7 @@ def _plan_unvalidated_builder(cls: Any) -> _Builder:
     set_given_fields = slots["__pydantic_fields_set__"].__set__
     set_extra = slots["__pydantic_extra__"].__set__
     set_private = slots["__pydantic_private__"].__set__
-    all_fields = set(cls.__pydantic_fields__)
+    all_fields = set(record.names)
     allocate = object.__new__
 
     def build_model(values: dict[str, Any]) -> Any:

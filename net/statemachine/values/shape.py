@@ -15,8 +15,8 @@ import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict, replace
 
-from .codec import encode, preserve_offsets
-from .models import tag_enum, type_info
+from .codec import encode, fill_defaults, preserve_offsets
+from .models import tag_enum, wire_type_info
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
@@ -147,8 +147,9 @@ def shape_of(
         conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
     """
-    builder = _ShapeBuilder(conversions or {}, includes_defaults=defaults)
-    return builder.shape(type_info(annotation), outer_records=())
+    info, originals = wire_type_info(annotation)
+    builder = _ShapeBuilder(conversions or {}, originals, includes_defaults=defaults)
+    return builder.shape(info, outer_records=())
 
 
 def table_shape(key: Any, value: Shape) -> Shape:
@@ -197,6 +198,7 @@ class _ShapeBuilder(msgspec.Struct):
     """
 
     conversions: ConversionsByClass
+    originals: dict[Any, Any]  # the user's class for each generated Struct (``models``)
     includes_defaults: bool  # whether to include the defaults of attributes
 
     def shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
@@ -214,7 +216,7 @@ class _ShapeBuilder(msgspec.Struct):
         cls = getattr(info, "cls", None)
         if cls is None:
             return shape
-        return replace(shape, conversions=self._conversions_of(cls))
+        return replace(shape, conversions=self._conversions_of(self.originals.get(cls, cls)))
 
     def _shape_without_own_conversions(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
         """Return the kind and the parts of a type. The caller adds the conversions of the type's class."""
@@ -273,7 +275,7 @@ class _ShapeBuilder(msgspec.Struct):
             return Shape("record", parts, is_array=is_array)
         # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
         kind = f"record({info.tag_field}={info.tag!r})"
-        enum = tag_enum(info.cls, info.tag_field)
+        enum = tag_enum(self.originals.get(info.cls), info.tag_field)
         members = {} if enum is None else _members(enum)
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array, members=members)
 
@@ -352,6 +354,7 @@ def _encoded_default(field: types.Field) -> bytes | None:
     value = field.default_factory() if has_factory else field.default
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
+    fill_defaults(value)
     return preserve_offsets(value, encode(value), f"the default of {field.name}")
 
 

@@ -313,7 +313,9 @@ class Tagged(msgspec.Struct, tag=True, rename="camel", array_like=True):
 ])  # fmt: skip
 def test_nested_model_round_trips(kind: Any, value: Any) -> None:
     codec = Codec(kind, "x")
-    assert codec.decode(codec.check(value, codec.encode(value))) == value
+    data = codec.encode(value)
+    codec.check(value, data)
+    assert codec.decode(data) == value
 
 
 def test_pydantic_dataclass_is_validated_before_it_is_stored() -> None:
