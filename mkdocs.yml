@@ -87,7 +87,7 @@ nav:
           - An uptime monitor that runs its own cluster: examples/monitor.md
           - A booking service, from test to restore: examples/booking.md
           - Exclusive backup: examples/backup.md
-          - Queue without a state machine: examples/jobs.md
+          - Queue without a state machine: examples/queue_worker.md
           - Service registry: examples/services.md
           - Load balancer: examples/balancer.md
           - Notifications: examples/news.md

@@ -60,7 +60,7 @@ _VARIABLES = {
 }
 #: Names that etcd's protocol or other libraries also use. A page must show that it means Tercet's class.
 _COMMON_NAMES = {
-    "Client", "Compare", "Election", "Event", "Header", "Health", "Job", "Key", "Lease", "Member",
+    "Client", "Compare", "Election", "Event", "Header", "Health", "Key", "Lease", "Member",
     "Operation", "Pages", "Prefix", "Queue", "Registry", "Run", "Status", "Transaction",
 }  # fmt: skip
 #: The lab and Tercet's internals have their own ``self``, ``world``, ``History`` and ``Unreachable``.

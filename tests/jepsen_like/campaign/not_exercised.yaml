@@ -16,7 +16,7 @@ It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 
 A campaign can reach it, but the recorded runs did not: >
-  Job.fenced_call
+  QueueItem.fenced_call
 
 A campaign's members retry a departure while they run; tests/net/membership/lifecycle calls it under faults: >
   Client.leave
@@ -51,7 +51,7 @@ Not exercised yet: >
   --reject-cross-origin --set-member-localaddr --socket-reuse-port /etcdserverpb.Maintenance/Downgrade
   /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check /grpc.health.v1.Health/List
   /grpc.health.v1.Health/Watch /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
-  /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top Job.check
+  /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top QueueItem.check
   connect_sync
 
 It only raises TypeError: >

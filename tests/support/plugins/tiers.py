@@ -17,7 +17,7 @@ from .software import needed_software
 #: The programs that `make test` installs.
 BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
 #: The tests of the other examples are nightly. CI checks their types, and runs their pages.
-EXAMPLES_IN_CI = {f"examples/test_{name}.py" for name in ("booking", "jobs", "monitor", "webapp")}
+EXAMPLES_IN_CI = {f"examples/test_{name}.py" for name in ("booking", "monitor", "queue_worker", "webapp")}
 
 
 class Tier(StrEnum):

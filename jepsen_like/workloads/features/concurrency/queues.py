@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.net.client.recipes.queue import Job
+from tercet.net.client.recipes.queue import QueueItem
 
 from ...workload import feature_workload
 from ..base import FeatureClient
@@ -58,7 +58,7 @@ class _QueueModel:
         self.first_tokens: dict[str, int] = {}  # of each job's first delivery
         self.finished: set[str] = set()  # the jobs whose body has ended normally
         self.removed: set[str] = set()  # the jobs whose scope has ended normally
-        self.holders: list[Holder[Job[str]]] = []  # one for each call of ``take``
+        self.holders: list[Holder[QueueItem[str]]] = []  # one for each call of ``take``
         self.may_work = trio.Event()  # until it is set, the workers only hold their first jobs
         self.failures_left = 2  # the number of deliveries that may still fail on purpose
 
@@ -148,7 +148,7 @@ class _QueueModel:
         """Take and process one job after another, until cancelled."""
         queue = worker.db.queue(self.name)
         while True:
-            holder: Holder[Job[str]] = Holder(self.feature, f"a job of {self.name}", "Queue.take()")
+            holder: Holder[QueueItem[str]] = Holder(self.feature, f"a job of {self.name}", "Queue.take()")
             self.holders.append(holder)
             with suppress(_JobFailedError):
                 async with holder.hold(queue.take(ttl=_TTL)) as job:
@@ -159,7 +159,7 @@ class _QueueModel:
                     self.removed.add(job.value)
                     self.feature.record("done", key=self.name, value=job.value)
 
-    def _check_delivery(self, holder: Holder[Job[str]], job: Job[str]) -> None:
+    def _check_delivery(self, holder: Holder[QueueItem[str]], job: QueueItem[str]) -> None:
         """Check that a job was added and, if this claim is valid, is neither done nor claimed twice."""
         feature = self.feature
         feature.record("take", key=self.name, value=job.value)
@@ -176,7 +176,7 @@ class _QueueModel:
         owners = [holder for holder in self.holders if holder.is_owner]
         return [owner.operation for owner in owners if owner.handle and owner.handle.value == job_value]
 
-    async def _process(self, holder: Holder[Job[str]]) -> None:
+    async def _process(self, holder: Holder[QueueItem[str]]) -> None:
         """Work on a job for a while. Sometimes fail instead of finishing it, or lose the claim."""
         await self.may_work.wait()
         await self.feature.clock.sleep(self.rng.choice(_WORK_SECONDS))
@@ -184,7 +184,7 @@ class _QueueModel:
             self.failures_left -= 1
             await self._raise_or_lose_claim(holder)
 
-    async def _raise_or_lose_claim(self, holder: Holder[Job[str]]) -> None:
+    async def _raise_or_lose_claim(self, holder: Holder[QueueItem[str]]) -> None:
         """Keep this delivery from removing its job: raise in the body, or evict the worker from its claim."""
         if self.rng.random() < 0.4:
             raise _JobFailedError

@@ -1,7 +1,7 @@
 """Every job is processed despite worker failures."""
 
 import trio
-from jobs import work
+from queue_worker import work
 
 import tercet
 
