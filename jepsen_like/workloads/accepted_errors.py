@@ -90,8 +90,8 @@ def find_unjustified_no_space(history: History, result: Result) -> Violation | N
     """
     full_periods = _periods_without_space(result)
     for call in history.operations:
-        # Search for the message, because the v2 API and the client library add their own text to it.
-        if call.outcome != "fail" or call.returned is None or errors.NO_SPACE.message not in call.error:
+        # A history stores only the message of an error. Every ``DatabaseFull`` has the same one.
+        if call.outcome != "fail" or call.returned is None or call.error != errors.NO_SPACE.message:
             continue
         is_justified = any(start <= call.returned and call.invoke <= end for start, end in full_periods)
         if not is_justified:

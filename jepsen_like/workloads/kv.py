@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from tercet.core import rpc_errors
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.operator import USER, with_login
 
@@ -147,7 +146,7 @@ class Requests(msgspec.Struct, frozen=True):
             if isinstance(response, Response):
                 view.observe(operation, response)
                 return
-            if recorder.last_error == rpc_errors.NO_SPACE.message:
+            if recorder.was_database_full:
                 await recover_from_quota(context, recorder)
             await context.world.clock.sleep(_BACKOFF_SECONDS)
 

@@ -156,7 +156,7 @@ class _ProgressCheck:
                     await request(client)
                     del pending[client]
                 except TercetError as error:
-                    if self._bounds.may_be_full and error == rpc_errors.NO_SPACE:
+                    if self._bounds.may_be_full and isinstance(error, rpc_errors.DatabaseFull):
                         del pending[client]
                     else:
                         pending[client] = str(error)

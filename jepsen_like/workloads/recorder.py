@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
+from tercet.net.client.rpc.errors import is_caused_by_full_database
 from tercet.sim.common.violation import Discrepancy
 
 from ..history.format import Header, History, Operation, Response, Result, Watch, WatchBatch
@@ -63,6 +64,7 @@ class Recorder:
         self.header = header
         self.invoked = 0  # the number of operations that have begun
         self.last_error = ""  # error of the last finished operation; "" after a success
+        self.was_database_full = False  # whether a full database has caused that error
         self.shared: dict[str, Any] = {}  # state shared between cooperating clients
         self.newest_revision = 0  # the highest revision in any response
         self.compacted_revision = 1  # that of the last successful compaction
@@ -125,6 +127,7 @@ class Recorder:
         """
         if not self.admit(MAIN, invoked.process, now()):
             self.last_error = "skipped"
+            self.was_database_full = False
             await trio.sleep(_SKIP_SECONDS)
             return None
         for _ in range(ATTEMPTS_MAX):
@@ -152,13 +155,16 @@ class Recorder:
             result = await action()
         except Rejected as error:
             self.last_error = str(error)
+            self.was_database_full = is_caused_by_full_database(error)
             self._record_completion(number, outcome="fail", returned=time(now()), error=str(error))
             return None, True
         except OutcomeUnknown as error:
             self.last_error = str(error)
+            self.was_database_full = is_caused_by_full_database(error)
             self._record_completion(number, error=str(error))
             return None, False
         self.last_error = ""
+        self.was_database_full = False
         if isinstance(result, Response):
             self.newest_revision = max(self.newest_revision, result.revision)
         self._record_completion(number, outcome="ok", returned=time(now()), result=result)

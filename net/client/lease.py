@@ -15,13 +15,14 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
-from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
+from tercet.core.rpc_errors import LEASE_NOT_FOUND, NO_SPACE, RpcRejected
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.backoff import Backoff
 
 from ..world import Clock
 from .rpc.channel import LateResponse
 from .rpc.client import RpcClient
+from .rpc.errors import is_caused_by_full_database
 from .rpc.lease import GRANT_PATH, KeepAlive, trusted_until
 from .rpc.values import LeaseGrant
 
@@ -220,6 +221,8 @@ async def unrenewed_lease(client: RpcClient, ttl: int) -> AsyncIterator[int]:
     try:
         granted = await client.lease_grant(ttl, idempotent=True)
     except OutcomeUnknown as error:
+        if is_caused_by_full_database(error):  # a response was lost, and the retry was rejected
+            raise NO_SPACE.fresh() from error
         raise Rejected(f"the key was not written, because its lease was not granted: {error}") from error
     try:
         yield granted.id

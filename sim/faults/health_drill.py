@@ -196,7 +196,7 @@ class _Drill:
                 try:
                     await client.call("/etcdserverpb.KV/Txn", _WRITE, rpc.TxnResponse.FromString)
                 except TercetError as error:
-                    if error == rpc_errors.NO_SPACE:
+                    if isinstance(error, rpc_errors.DatabaseFull):
                         self._has_seen_no_space = True
                 else:
                     has_succeeded = True

@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import OutcomeUnknown
+from tercet.core.rpc_errors import NO_SPACE
 from tercet.net.connections.http_client import HttpExchange
 from tercet.net.world import Connection, World
 
@@ -162,4 +163,7 @@ class V2Client:
 
 def _require_definite(status: int, body: object) -> None:
     if status >= 500:  # for example, the request timed out on the member
-        raise OutcomeUnknown(f"status {status}: {body}")
+        # The v2 API has no error code for a full database. It reports an internal error with this cause.
+        is_full = isinstance(body, dict) and NO_SPACE.message in (body.get("cause"), body.get("message"))
+        cause = NO_SPACE.fresh() if is_full else None
+        raise OutcomeUnknown(f"status {status}: {body}") from cause

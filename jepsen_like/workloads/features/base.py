@@ -31,6 +31,7 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.history.format import Operation, Value
 from tercet.net.client.client import Client
+from tercet.net.client.rpc.errors import is_caused_by_full_database
 from tercet.net.common.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import Component, ObjectId, ObjectKind
@@ -68,7 +69,10 @@ _CURRENT_OBJECTS: Final[ContextVar[tuple[ObjectId, ...]]] = ContextVar("objects"
 
 
 class Indeterminate(Exception):
-    """A call's outcome is unknown or inconclusive. Ends the iteration."""
+    """A call's outcome is unknown or inconclusive. Ends the iteration.
+
+    Raise it from the call's error: a ``DatabaseFull`` among its causes excuses the final iteration.
+    """
 
 
 class Anomaly(Exception):
@@ -192,6 +196,7 @@ class FeatureClient:
         self._pacer = Pacer(recorder.pacing, context)
         self._task: trio.lowlevel.Task | None = None  # the one that runs the iterations
         self._last_error = ""  # why the last iteration did not complete
+        self._was_database_full = False  # whether a full database has caused that error
         self._unanswered_call = 0  # the invocation time of this iteration's last call without a result, or 0
         # What the current iteration is about. During a deferred check, it is still the previous iteration.
         self._names: list[str] = []
@@ -336,7 +341,8 @@ class FeatureClient:
         self.last_call = invoked
         if not outcomes:
             self._unanswered_call = invoked
-            raise Indeterminate(self.recorder.last_error)
+            cause = rpc_errors.NO_SPACE.fresh() if self.recorder.was_database_full else None
+            raise Indeterminate(self.recorder.last_error) from cause
         if self.now > self.known_until:
             raise Indeterminate("the response arrived too late to be checked")
         return outcomes[0]
@@ -545,14 +551,13 @@ class FeatureClient:
         while not await self._run_iteration(iteration):
             attempts += 1
             has_exceeded_limit |= rpc_errors.TOO_MANY_REQUESTS.message in self._last_error
-            is_full = rpc_errors.NO_SPACE.message in self._last_error  # the v2 API wraps it
-            if is_full and not self.checked:
+            if self._was_database_full and not self.checked:
                 # A workload that has checked nothing would make the run inconclusive, so free some space.
                 await recover_from_quota(self.context, self.recorder)
             if attempts < _FINAL_ATTEMPTS:
                 continue
             has_slow_hosts = self.timeout_scale > 1
-            if self.clocks_jump or is_full or has_slow_hosts:
+            if self.clocks_jump or self._was_database_full or has_slow_hosts:
                 return
             if self.now >= deadline:
                 if has_exceeded_limit and self.recorder.has_small_limits:
@@ -588,9 +593,11 @@ class FeatureClient:
                 await self._run_deferred_check()
         except (Indeterminate, OutcomeUnknown) as unknown:
             self._last_error = str(unknown)
+            self._was_database_full = is_caused_by_full_database(unknown)
             return False
         except TercetError as error:
             self._last_error = str(error)
+            self._was_database_full = is_caused_by_full_database(error)
             if self._can_fault_explain(error):
                 return False
             raise self._anomaly_of_error(error) from error

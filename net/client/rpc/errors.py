@@ -11,7 +11,7 @@ from typing import Final
 
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
-from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
+from tercet.core.rpc_errors import DatabaseFull, RpcError, RpcRejected, RpcUnknown, Status
 
 
 class Unreachable(Unavailable):
@@ -140,12 +140,25 @@ _INDEFINITE: Final = frozenset(
         Status.UNAVAILABLE,
     }
 )
+_CAUSES_MAX: Final = 10  # a chain of exceptions may have a cycle
 
 
 def message_too_large(size: int, limit: float) -> RpcError:
     """Return gRPC's error for a response above the client's limit. The request may have taken effect."""
     text = f"grpc: received message larger than max ({size} vs. {limit})"
     return RpcUnknown(Status.RESOURCE_EXHAUSTED, text)
+
+
+def is_caused_by_full_database(error: BaseException) -> bool:
+    """Return whether ``error`` is a ``DatabaseFull``, or was raised from one or while one was handled.
+
+    For example, the rejected retry of a write raises ``OutcomeUnknown``, and a task may raise its own class.
+    """
+    for _ in range(_CAUSES_MAX):
+        if isinstance(error, DatabaseFull):
+            return True
+        error = error.__cause__ or error.__context__ or error
+    return False
 
 
 def rpc_error(code: int, message: str) -> RpcError:

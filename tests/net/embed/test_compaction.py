@@ -125,7 +125,7 @@ def test_large_live_data_does_not_shorten_a_small_history() -> None:
 def test_explicit_retention_is_never_shortened(retention: str) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
         async with member(auto_compaction_retention=retention) as db:
-            with pytest.raises(tercet.Rejected, match="space exceeded"):
+            with pytest.raises(tercet.DatabaseFull):
                 await overwrite(db, quotas=1.5)
 
     run(test)

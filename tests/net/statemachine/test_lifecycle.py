@@ -234,7 +234,7 @@ def test_delete_works_in_a_full_database_and_a_deployed_class_starts_again() -> 
             await send_rows(db, unfinished := importing(first, "copy"), rows[:5])
             alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
             await call_unary(db._client, "Maintenance/Alarm", alarm)
-            with pytest.raises(tercet.Rejected, match="database space exceeded"):
+            with pytest.raises(tercet.DatabaseFull):
                 await send_rows(db, unfinished, rows)
             assert not (await run(db, delete("copy", 8))).members
             assert len((await run(db, delete("votes"))).members) == 1
@@ -248,7 +248,7 @@ def test_command_that_the_alarm_has_rejected_does_not_raise_it_again(monkeypatch
     """The operator disarms the alarm while the command runs."""
 
     async def add_in_vain(db: tercet.Client) -> None:
-        with pytest.raises(tercet.Rejected, match="database space exceeded"):
+        with pytest.raises(tercet.DatabaseFull):
             await db.call(Votes.add, 50)
 
     async def test(setting: ClusterEnv) -> None:

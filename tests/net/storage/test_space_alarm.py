@@ -207,7 +207,7 @@ def test_removal_of_the_wrong_member_leaves_an_alarm() -> None:
 
 async def fill_embedded(db: tercet.Client) -> range:
     """Return the numbers of the keys that fit."""
-    with pytest.raises(tercet.Rejected, match="space exceeded"):
+    with pytest.raises(tercet.DatabaseFull):
         for number in range(1000):
             await db.put(str(number), "x" * 2000)
             await trio.sleep(0.02)

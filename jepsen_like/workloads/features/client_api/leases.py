@@ -151,7 +151,7 @@ async def _put_key_on_lease(session: Session, lease: Lease) -> KeyValue[bytes]:
     key = feature.name().encode()
     outcome = await session.attempt("attach", _random_put_with_lease(session, key, lease))
     if isinstance(outcome, TercetError):  # the lease may have expired while this host was paused
-        raise Indeterminate(str(outcome))
+        raise Indeterminate(str(outcome)) from outcome
     row = await session.read_as_witness(key)
     objects = [ObjectId.lease(lease.id), ObjectId.key(key)]
     if row is None:

@@ -188,7 +188,7 @@ class Keys:
                 call_name, error, has_effect=stored != self.rows, keys=ObjectId.prefix(self.prefix)
             )
         elif stored == self.rows:
-            raise Indeterminate(f"{call_name} may still be applied: {error}")
+            raise Indeterminate(f"{call_name} may still be applied: {error}") from error
         else:
             self._check_and_adopt(f"{call_name}, whose outcome was unknown", changes, stored)
         if not _faults_explain(error, faults):

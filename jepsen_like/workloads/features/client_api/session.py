@@ -12,9 +12,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, NoReturn, TypeVar
 
-from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import DatabaseFull, RpcError
 from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import ConnectionLost, KeepaliveParams, NotProcessed, Unreachable, open_client
@@ -151,8 +150,8 @@ class Session:
         self, call_name: str, error: TercetError, *, has_effect: bool, keys: ObjectId
     ) -> None:
         """Check that a write that raised ``Rejected`` has had no effect on ``keys``."""
-        if rpc_errors.NO_SPACE.message in str(error):  # etcd applies the write that exceeds its quota
-            raise Indeterminate(str(error))
+        if isinstance(error, DatabaseFull):  # etcd applies the write that exceeds its quota
+            raise Indeterminate(str(error)) from error
         text = f"{call_name} took effect, although it raised the definite error {error!r}"
         self.feature.check(not has_effect, text, violates="definite errors", objects=[keys])
 
@@ -160,5 +159,5 @@ class Session:
 def abandon_iteration(call_name: str, error: TercetError) -> NoReturn:
     """End the iteration after an unexpected error: as an anomaly, unless faults can cause the error."""
     if is_inconclusive(error):
-        raise Indeterminate(str(error))
+        raise Indeterminate(str(error)) from error
     raise unjustified(f"{call_name} was rejected: {error}", error)

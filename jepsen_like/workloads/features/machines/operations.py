@@ -90,7 +90,7 @@ async def _send_and_get_progress(feature: FeatureClient, request: Manage) -> Any
     """
     response = await send_allowing_rejection(feature, "Manage", request)
     if isinstance(response, RpcError) and response.code == Status.RESOURCE_EXHAUSTED:
-        raise Indeterminate(NO_SPACE.message)
+        raise Indeterminate(NO_SPACE.message) from NO_SPACE.fresh()
     feature.check(not isinstance(response, RpcError), f"an operation on {request.machine} failed: {response}")
     return response
 

@@ -195,12 +195,12 @@ class _Poller(AsyncIterator[None]):
 
 
 async def raise_timeout(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
-    """Raise ``Indeterminate`` for a wait that has timed out. If the database is full, the message says so.
+    """Raise ``Indeterminate`` for a wait that has timed out. If the database is full, its cause says so.
 
-    After all faults have healed, a timeout fails the run, unless its message reports a full database. That is
+    After all faults have healed, a timeout fails the run, unless its cause is a full database. That is
     a valid excuse, because a full database stops the leader's background work.
     """
-    # If the database is full, this write raises ``Indeterminate`` with the message that says so.
+    # If the database is full, this write raises ``Indeterminate`` from a ``DatabaseFull``.
     probe_key = f"g/{feature.kind}/space".encode()
     await feature.expect_ok("put", partial(feature.client.put, probe_key, b""))
     raise Indeterminate(f"timed out while waiting for {waiting_for}")

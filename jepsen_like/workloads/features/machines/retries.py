@@ -22,7 +22,7 @@ from msgspec import msgpack
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.rpc.errors import SessionExpired
+from tercet.net.client.rpc.errors import SessionExpired, rpc_error
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.calls import idempotency, sessions
 from tercet.net.statemachine.declare import command, query
@@ -134,7 +134,8 @@ async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
     """
     response = await expect_ok(feature, "Call", request)
     if response.failure.code == Status.RESOURCE_EXHAUSTED:
-        raise Indeterminate(response.failure.message)
+        error = rpc_error(response.failure.code, response.failure.message)
+        raise Indeterminate(error.message) from error
     return response
 
 

@@ -254,7 +254,7 @@ class _Procedure:
         """Describe an error in terms of this command, with advice where there is any."""
         if error == rpc_errors.PERMISSION_DENIED:
             return f"{error}: the user needs read and write permission for {self._prefix_text}"
-        if error == rpc_errors.NO_SPACE:
+        if isinstance(error, rpc_errors.DatabaseFull):
             advice = "free some space and run `tercetctl alarm disarm`"
             if not self._options.snapshot:
                 advice += f"; save a snapshot before a compaction beyond {self._target_text}"

@@ -10,7 +10,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnavailable, RpcUnknown
+from tercet.core.rpc_errors import DatabaseFull, RpcError, RpcRejected, RpcUnavailable, RpcUnknown
 from tercet.core.wire.proto import lock_pb2
 from tercet.net.client.rpc import (
     Compacted,
@@ -438,7 +438,7 @@ def test_status_reports_the_leader_and_the_responding_member() -> None:
         (14, "etcdserver: request timed out", RpcUnknown),
         (14, "etcdserver: no leader", RpcUnavailable),
         (8, "etcdserver: too many requests", RpcUnavailable),
-        (8, "etcdserver: mvcc: database space exceeded", RpcRejected),
+        (8, "etcdserver: mvcc: database space exceeded", DatabaseFull),
         (14, "something else", RpcUnknown),
         (4, "context deadline exceeded", RpcUnknown),
         (5, "anything", RpcRejected),

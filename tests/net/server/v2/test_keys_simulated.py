@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown
+from tercet.core.rpc_errors import DatabaseFull
 from tercet.core.v2.tree import Tree
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 from tercet.net.world import Connection
@@ -297,9 +298,10 @@ def test_enabling_auth_rejects_existing_anonymous_connection() -> None:
 def test_writes_stop_below_the_quota_without_an_alarm() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
-            with pytest.raises(OutcomeUnknown, match=r"status 500: .*database space exceeded"):
+            with pytest.raises(OutcomeUnknown, match=r"status 500: .*database space exceeded") as raised:
                 for number in range(15):
                     assert (await one.request("PUT", f"/k{number}", value="x" * 20_000)).status == 201
+            assert isinstance(raised.value.__cause__, DatabaseFull)
             assert (await one.request("DELETE", "/k0")).status == 200
         async with cluster.client("v3") as other:
             await other.put(b"k", b"v")

@@ -448,7 +448,7 @@ def test_full_database_drains_and_repeats_no_job_that_needs_space() -> None:
         member = tercet.member("n1", machines=[Queue], quota_backend_bytes=1_000_000)
         async with member as db, db.work(Queue.jobs, task, db, slots=2):
             await db.call(Queue.add, [0, 1, 2])
-            with suppress(tercet.Rejected):
+            with suppress(tercet.DatabaseFull):
                 for key in range(100, 200):
                     await db.call(Queue.add, [key], "x" * 50_000, label="none")
             is_full.set()
