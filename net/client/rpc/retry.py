@@ -2,12 +2,15 @@
 
 The Trio client and the blocking command-line client share this policy. A request that never reached a server
 is retried on another endpoint. So is an idempotent request, such as a read, whose outcome is unknown. Other
-writes are never retried (see the planted bug retry-non-idempotent).
+writes are never retried (see the planted bug retry-non-idempotent). A transaction that has only gets is a
+read.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.rpc_errors import (
@@ -18,6 +21,7 @@ from tercet.core.rpc_errors import (
     RpcError,
 )
 from tercet.core.rpc_errors import Status as Code
+from tercet.core.wire.proto.rpc_pb2 import TxnRequest
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
 from .errors import NotProcessed, RequestTimedOut
@@ -36,8 +40,33 @@ TOKEN_RENEWALS_MAX: Final = 2
 STALE_AUTH_RETRIES_MAX: Final = 100
 LEARNERS_MAX: Final = 3  # rejections by learners before the client gives up
 _UNAVAILABLE_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-#: The methods that change the state, and that a caller can mark as idempotent.
-WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
+#: The methods that can change the state, and that a caller can mark as idempotent.
+_WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
+
+
+def is_write(path: str, message: bytes) -> bool:
+    """Return whether a serialized request changes keys or grants a lease, if it is applied."""
+    return path.endswith(_WRITES) and not _is_read_only_txn(path, message)
+
+
+def _is_read_only_txn(path: str, message: bytes) -> bool:
+    if not path.endswith("/Txn"):
+        return False
+    try:
+        return _has_only_gets(TxnRequest.FromString(message))
+    except DecodeError:  # it is nested more deeply than protobuf parses, so it may hide a write
+        return False
+
+
+def _has_only_gets(txn: TxnRequest) -> bool:
+    """Return whether both branches have only gets, and nested transactions of gets."""
+    for branch in (txn.success, txn.failure):
+        for operation in branch:
+            if operation.HasField("request_range"):
+                continue
+            if not operation.HasField("request_txn") or not _has_only_gets(operation.request_txn):
+                return False
+    return True
 
 
 def timeout_advice(lacks_leader: bool) -> str:
@@ -72,7 +101,7 @@ class RetryState:
     Args:
         path: The gRPC service and method.
         message: The serialized request.
-        idempotent: Whether the request is safe to apply twice.
+        idempotent: Whether the request is safe to apply twice. A transaction of gets always is.
     """
 
     __slots__ = (
@@ -95,7 +124,7 @@ class RetryState:
         self.path = path
         self.message = message
         self.metadata: tuple[tuple[str, str], ...] = ()  # of this call, besides the token
-        self.idempotent = idempotent
+        self.idempotent = idempotent or _is_read_only_txn(path, message)
         self.attempt_seconds = 0.0  # the time that was left for the latest attempt
         self.caller_timeout: float | None = None  # the shorter time that it has announced, if any
         self.sent_at = 0.0  # its monotonic time, if it has a ``caller_timeout``
@@ -128,7 +157,7 @@ class RetryState:
             has_login: The client has credentials.
         """
         self._is_in_flight = False
-        if isinstance(error, OutcomeUnknown) and self.path.endswith(WRITES):
+        if isinstance(error, OutcomeUnknown) and is_write(self.path, self.message):
             self._unknown_write = error  # for ``check_definite``
         if isinstance(error, NotProcessed) or error == PAUSED:
             # An earlier unknown outcome must not become definite.

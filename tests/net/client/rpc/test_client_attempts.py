@@ -35,6 +35,7 @@ from tercet.net.client.rpc.errors import (
     Unreachable,
 )
 from tercet.net.client.rpc.retry import RETRY_SECONDS, RETRY_SECONDS_MAX
+from tercet.net.client.rpc.values import Put
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from tercet.net.real.client_world import client_world
 
@@ -81,7 +82,7 @@ async def test_only_reads_and_logins_are_repeated_after_an_unknown_outcome(proxy
         writes: dict[str, Callable[[], Awaitable[object]]] = {
             "Put": partial(client.put, b"k", b""),
             "DeleteRange": partial(client.delete, b"k"),
-            "Txn": client.txn,
+            "Txn": partial(client.txn, (), [Put(b"k")]),
             "Compact": partial(client.compact, 1),
             "LeaseGrant": partial(client.lease_grant, 5),
             "LeaseRevoke": partial(client.lease_revoke, 1),

@@ -153,6 +153,18 @@ async def test_batch_is_retried_whole_and_split_after_a_rejection(proxy: Proxy, 
             assert len(proxy.hosts("Call") + proxy.hosts("Range")) == singles
 
 
+@with_shelf
+async def test_transaction_of_gets_has_the_retries_and_errors_of_a_read(proxy: Proxy) -> None:
+    await store(proxy, 0, "tea")
+    async with proxy.client() as client:
+        txn = partial(OpenClient(client).txn, then=[tercet.Key("0").get()])
+        proxy.inject("Txn", TIMEOUT)
+        assert (await txn()).results[0].value == "tea"
+        proxy.inject("Txn", TIMEOUT, PERMISSION_DENIED)
+        with pytest.raises(tercet.Rejected, match="permission denied"):
+            await txn()
+
+
 @queries_and_gets
 @with_shelf
 async def test_reads_end_by_the_timeout_of_the_client(proxy: Proxy, method: str) -> None:

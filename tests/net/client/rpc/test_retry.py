@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
@@ -16,6 +18,7 @@ from tercet.core.rpc_errors import (
     USER_EMPTY,
 )
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, rpc_error
+from tercet.net.client.rpc.hedge import SentRequest
 from tercet.net.client.rpc.retry import (
     LEARNERS_MAX,
     STALE_AUTH_RETRIES_MAX,
@@ -23,6 +26,7 @@ from tercet.net.client.rpc.retry import (
     RetryState,
     timeout_error,
 )
+from tercet.net.client.rpc.values import Delete, Get, Put, Txn
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
 UNAVAILABLE, UNKNOWN = 14, 2
@@ -133,6 +137,26 @@ def test_rejection_is_definite_unless_a_write_may_have_been_applied() -> None:
     write.decide(TIMEOUT, has_token=False)
     with pytest.raises(OutcomeUnknown):
         write.check_definite(PERMISSION_DENIED)
+
+
+@pytest.mark.parametrize(
+    ("txn", "is_read"),
+    [
+        (Txn((), (), ()), True),
+        (Txn((), (Get(b"a"), Get(b"b")), (Get(b"c"),)), True),
+        (Txn((), (Txn((), (Get(b"a"),), ()),), ()), True),
+        (Txn((), (Get(b"a"), Put(b"b")), ()), False),
+        (Txn((), (Get(b"a"),), (Delete(b"b"),)), False),
+        (Txn((), (), (Txn((), (Get(b"a"),), (Put(b"b"),)),)), False),
+    ],
+)
+def test_transaction_is_a_read_unless_a_branch_writes(txn: Txn, is_read: bool) -> None:
+    message = txn.request().SerializeToString()
+    state = RetryState("/KV/Txn", message, idempotent=False)
+    assert state.decide(TIMEOUT, has_token=False) == (FAIL_OVER if is_read else GIVE_UP_AND_SWITCH)
+    with nullcontext() if is_read else pytest.raises(OutcomeUnknown):
+        state.check_definite(PERMISSION_DENIED)
+    assert SentRequest("/KV/Txn", message, (), 0.0).is_write != is_read
 
 
 def test_timeout_names_the_method_and_blames_the_quorum_only_without_a_leader() -> None:
