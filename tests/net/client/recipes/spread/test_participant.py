@@ -17,8 +17,9 @@ from tercet.core.rpc_errors import (
 from tercet.net.client.lease import REVOKE_SECONDS
 from tercet.net.client.recipes.spread import participant
 from tercet.net.client.recipes.spread.claim import Claim
-from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX, PAUSE_SECONDS, Participant
+from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX, Participant
 from tercet.net.client.recipes.spread.runner import Runner
+from tercet.net.client.recipes.task_errors import PAUSE_SECONDS
 from tercet.net.client.rpc.values import Delete, KeyValue, Put
 from tercet.net.common import warning_limiter
 from tercet.net.common.task_events import Reason
