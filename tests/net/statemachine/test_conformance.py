@@ -252,7 +252,7 @@ def test_time_is_judged_by_its_type_and_its_zone(variant: Variant, when: datetim
 
 
 @for_each_variant
-def test_declared_time_beside_an_untyped_part_is_stored(variant: Variant) -> None:
+def test_declared_time_next_to_an_untyped_part_is_stored(variant: Variant) -> None:
     assert store(variant.holding(tuple[datetime, datetime, Any], (WINTER, SUMMER, "text"))) == ""
 
 
