@@ -21,7 +21,7 @@ One command, ``await db.call(Shop.buy, 2)``, takes this path:
 1. The client encodes the arguments (``values.arguments``), and a member routes the request to the leader.
 2. ``evaluator.call_runner`` finds the method in the class's ``classes.definition``. If ``calls.sessions`` or
    ``calls.idempotency`` has the outcome of an earlier try, the caller gets that outcome.
-3. ``calls.transaction`` runs the method. This is the only place in a member where user code runs. The method
+3. ``calls.transaction`` runs the method, as it runs all of a user's commands and queries. The method
    reads rows through ``rows.table``, and ``evolution.conversion`` converts those of earlier classes.
 4. ``values.codec`` encodes each changed value, and rejects one that would be read back as another value.
 5. ``evaluator.entry`` adds the changed rows to the next log entry. If a job table has changed,

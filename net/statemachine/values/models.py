@@ -187,9 +187,11 @@ class _WireTypes:
         if origin in _CONTAINERS and arguments:  # such as ``list[Order]``
             wire_arguments = tuple(self.wire_type(argument, enclosing_model) for argument in arguments)
             return origin[wire_arguments]
-        record = record_of(annotation) if origin is None else None  # no Struct stands for a ``Box[int]``
+        if origin is Final:
+            return self.wire_type(arguments[0], enclosing_model)
+        record = record_of(annotation)
         if record is not None and record.kind in _REPLACEABLE_KINDS and has_models(annotation):
-            return self._struct_for(record, tag_field=None)
+            return self._struct_for(annotation, record, tag_field=None)
         if enclosing_model is not None and isinstance(annotation, type):  # such as Pydantic's ``EmailStr``
             return _wire_class_in_model(annotation, enclosing_model)
         return annotation
@@ -208,28 +210,29 @@ class _WireTypes:
         wire_types = []
         for alternative in alternatives:
             record = record_of(alternative)
-            if record is not None and record.is_model and record.cls is alternative:
-                wire_types.append(self._struct_for(record, tag_field))
+            if record is not None and record.is_model:
+                wire_types.append(self._struct_for(alternative, record, tag_field))
             else:
                 wire_types.append(self.wire_type(alternative, enclosing_model))
         return Union[tuple(wire_types)]  # noqa: UP007
 
-    def _struct_for(self, record: Record, tag_field: str | None) -> Any:
+    def _struct_for(self, annotation: Any, record: Record, tag_field: str | None) -> Any:
         """Return the Struct that stands for a record class, and generate it on first use.
 
         Args:
+            annotation: The class of ``record``, with its type arguments if it has any.
             tag_field: The field that distinguishes this model in a union; None if it needs none.
         """
-        if (record.cls, tag_field) in self._generated_structs:
-            return self._generated_structs[record.cls, tag_field]
+        if (annotation, tag_field) in self._generated_structs:
+            return self._generated_structs[annotation, tag_field]
         # msgspec stores the discriminator as the tag of the Struct, so it must not also be a field.
-        fields = [field for field in record.fields if field.name != tag_field]
+        fields = [field for field in record.fields_with(get_args(annotation)) if field.name != tag_field]
         tag = {} if tag_field is None else {tag_field: _single_valued_fields(record)[tag_field]}
         struct = self._define_untyped_struct(record, fields, tag)
 
         # Register the Struct before deriving the types of its fields, which may refer to this very class.
-        self._generated_structs[record.cls, tag_field] = struct
-        self.originals[struct] = record.cls
+        self._generated_structs[annotation, tag_field] = struct
+        self.originals[struct] = annotation
         self.restorers[struct] = self._plan_restorer(record, fields, tag)
         # The fields of a Pydantic model may have types, such as ``EmailStr``, that need special handling.
         model = record if record.is_model else None

@@ -91,21 +91,28 @@ class Record:
     def fields(self) -> tuple[RecordField, ...]:
         """The fields in order. Raises ``NameError`` if one refers to a class that is not defined yet."""
         if self.is_model:
-            return _model_fields(self.cls, self.kind)
+            return _with_inherited_arguments(self.cls, _model_fields(self.cls, self.kind))
         if self.kind is RecordKind.STRUCT:
             return tuple(
                 RecordField(one.name, one.type, one.default, one.default_factory, stored_name=one.encode_name)
                 for one in msgspec.structs.fields(self.cls)
             )
-        hints = _inherited_hints(self.cls)
+        hints = get_type_hints(self.cls, include_extras=True)
         if self.kind is RecordKind.DATACLASS:
-            return tuple(_dataclass_field(field, hints) for field in dataclasses.fields(self.cls))
-        if self.kind is RecordKind.ATTRS:
-            return tuple(_attrs_field(field, hints) for field in self.cls.__attrs_attrs__)
-        defaults = getattr(self.cls, "_field_defaults", {})  # a ``TypedDict`` has none
-        return tuple(
-            RecordField(name, hints.get(name, Any), defaults.get(name, NODEFAULT)) for name in self.names
-        )
+            fields = [_dataclass_field(field, hints) for field in dataclasses.fields(self.cls)]
+        elif self.kind is RecordKind.ATTRS:
+            fields = [_attrs_field(field, hints) for field in self.cls.__attrs_attrs__]
+        else:
+            defaults = getattr(self.cls, "_field_defaults", {})  # a ``TypedDict`` has none
+            fields = [
+                RecordField(name, hints.get(name, Any), defaults.get(name, NODEFAULT)) for name in self.names
+            ]
+        return _with_inherited_arguments(self.cls, fields)
+
+    def fields_with(self, arguments: tuple[Any, ...]) -> list[RecordField]:
+        """Return the ``fields`` with type arguments filled in. As in msgspec, a missing one is ``Any``."""
+        given = dict.fromkeys(self.parameters, Any) | dict(zip(self.parameters, arguments, strict=False))
+        return [field._replace(type=substitute(field.type, given)) for field in self.fields]
 
     @cached_property
     def lost_state(self) -> str:
@@ -147,13 +154,15 @@ def is_model(annotation: Any) -> bool:
 def _record_of_class(cls: Any) -> Record | None:
     if issubclass(cls, Enum):  # it may derive from a record, but only the value of a member is stored
         return None
-    if hasattr(cls, "__pydantic_validator__"):
-        is_dataclass = dataclasses.is_dataclass(cls)
-        return Record(cls, RecordKind.PYDANTIC_DATACLASS if is_dataclass else RecordKind.PYDANTIC_MODEL)
     if issubclass(cls, msgspec.Struct):
         return Record(cls, RecordKind.STRUCT)
-    if dataclasses.is_dataclass(cls):
-        return Record(cls, RecordKind.DATACLASS)
+    if hasattr(cls, "__dataclass_fields__"):
+        # A plain dataclass may derive from one of Pydantic, whose validator does not know the added fields.
+        decorated = next(base for base in cls.__mro__ if "__dataclass_fields__" in vars(base))
+        is_validated = "__pydantic_validator__" in vars(decorated)
+        return Record(cls, RecordKind.PYDANTIC_DATACLASS if is_validated else RecordKind.DATACLASS)
+    if hasattr(cls, "__pydantic_validator__"):
+        return Record(cls, RecordKind.PYDANTIC_MODEL)
     if hasattr(cls, "__attrs_attrs__"):
         return Record(cls, RecordKind.ATTRS)
     if issubclass(cls, tuple) and hasattr(cls, "_field_defaults"):
@@ -193,7 +202,7 @@ def _attrs_field(field: Any, hints: dict[str, Any]) -> RecordField:
     return declared if field.default is attr.NOTHING else declared._replace(default=field.default)
 
 
-def _model_fields(model: Any, kind: RecordKind) -> tuple[RecordField, ...]:
+def _model_fields(model: Any, kind: RecordKind) -> list[RecordField]:
     if not model.__pydantic_complete__:  # an annotation names a class that was defined after the model
         # The depth 0 keeps Pydantic from looking for names among the local variables of this function.
         if kind is RecordKind.PYDANTIC_DATACLASS:
@@ -205,7 +214,7 @@ def _model_fields(model: Any, kind: RecordKind) -> tuple[RecordField, ...]:
         # A ``BaseModel`` ignores ``init=False``.
         init = kind is RecordKind.PYDANTIC_MODEL or info.init is not False
         fields.append(_with_default_of_model(RecordField(name, info.annotation, init=init), info))
-    return tuple(fields)
+    return fields
 
 
 def _with_default_of_model(field: RecordField, info: Any) -> RecordField:
@@ -238,16 +247,16 @@ def substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
     return annotation[tuple(arguments.get(parameter, parameter) for parameter in parameters)]
 
 
-def _inherited_hints(cls: Any) -> dict[str, Any]:
-    """Like ``get_type_hints``, with ``int`` for ``T`` in what ``class IntBox(Box[int])`` inherits."""
-    hints = get_type_hints(cls, include_extras=True)
+def _with_inherited_arguments(cls: Any, fields: list[RecordField]) -> tuple[RecordField, ...]:
+    """Put ``int`` in place of ``T`` in the fields that ``class IntBox(Box[int])`` inherits."""
+    by_name = {field.name: field for field in fields}
     for generic_base, arguments in _arguments_of_bases(cls, {}):
         for name, annotation in own_annotations(generic_base).items():
             # A subclass may have declared the field again. A ``TypedDict`` copies the annotation instead.
             owner = next(base for base in (*cls.__mro__, generic_base) if name in own_annotations(base))
-            if name in hints and own_annotations(owner)[name] == annotation:
-                hints[name] = substitute(hints[name], arguments)
-    return hints
+            if name in by_name and own_annotations(owner)[name] == annotation:
+                by_name[name] = by_name[name]._replace(type=substitute(by_name[name].type, arguments))
+    return tuple(by_name.values())
 
 
 def _arguments_of_bases(cls: Any, arguments: dict[Any, Any]) -> list[tuple[type, dict[Any, Any]]]:

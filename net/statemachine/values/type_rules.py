@@ -74,22 +74,16 @@ def walk(annotation: Any) -> Iterator[Part]:
         if record is not None:
             if kind not in entered:
                 entered.append(kind)
-                given = _by_parameter(record.parameters, arguments)
-                for field in record.fields:
-                    yield from visit(substitute(field.type, given), record, ())
+                for field in record.fields_with(arguments):
+                    yield from visit(field.type, record, ())
         elif target is not None:
-            given = _by_parameter(getattr(origin, "__type_params__", ()), arguments) if arguments else {}
+            given = dict(zip(getattr(origin, "__type_params__", ()), arguments, strict=False))
             yield from visit(substitute(target, given), owner, (*aliases, kind))
         else:
             for part in _parts_of(origin, arguments):
                 yield from visit(part, owner, aliases)
 
     return visit(annotation, None, ())
-
-
-def _by_parameter(parameters: tuple[Any, ...], arguments: tuple[Any, ...]) -> dict[Any, Any]:
-    """Return the argument of each type parameter. As in msgspec, a missing one is ``Any``."""
-    return dict.fromkeys(parameters, Any) | dict(zip(parameters, arguments, strict=False))
 
 
 def _parts_of(origin: Any, arguments: tuple[Any, ...]) -> list[Any]:
@@ -235,10 +229,8 @@ def reject_unsupported_classes(wire_type: Any) -> None:
         name = getattr(part.origin, "__name__", part.origin)
         if part.record is not None and part.record.is_model:
             # A generated Struct has replaced each model, except inside these classes.
-            holders = "NamedTuple, TypedDict, attrs class or generic dataclass"
-            raise TypeError(
-                f"the model {name} cannot be in a {holders}: put it in a model or a plain dataclass"
-            )
+            holders = "NamedTuple, TypedDict, attrs class or generic alias"
+            raise TypeError(f"the model {name} cannot be in a {holders}: put it in a model or a dataclass")
         is_form = part.origin in (Annotated, Literal, Union, UnionType) or name in _QUALIFIERS
         if part.record is not None or is_form or part.origin in (object, msgspec.UnsetType):
             continue

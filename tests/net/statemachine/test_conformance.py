@@ -6,7 +6,7 @@ import dataclasses
 from datetime import datetime
 from enum import Enum
 from types import GenericAlias, new_class
-from typing import Annotated, Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Final, Generic, NamedTuple, TypedDict, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -102,10 +102,7 @@ class Variant:
 
     @property
     def can_hold_models(self) -> bool:
-        if self.kind is RecordKind.PYDANTIC_MODEL:
-            return True
-        holders = (RecordKind.DATACLASS, RecordKind.STRUCT, RecordKind.PYDANTIC_DATACLASS)
-        return self.kind in holders and not self.is_generic
+        return self.kind not in (RecordKind.ATTRS, RecordKind.NAMED_TUPLE, RecordKind.TYPED_DICT)
 
 
 ALL_VARIANTS = [
@@ -113,8 +110,6 @@ ALL_VARIANTS = [
     for kind in RecordKind
     for has_model in (False, True)
     for is_generic in (False, True)
-    # Pydantic does not apply the type arguments of its dataclasses, so Tercet supports no generic ones.
-    if not (is_generic and kind is RecordKind.PYDANTIC_DATACLASS)
 ]
 SUPPORTED = [variant for variant in ALL_VARIANTS if variant.can_hold_models or not variant.has_model]
 
@@ -280,10 +275,6 @@ def test_set_in_an_argument_is_sorted_for_an_idempotency_key(variant: Variant) -
     assert b"[1,8]" in arguments_to_stable_json(variant.holding(set[int], {8, 1}).value)
 
 
-class Box(msgspec.Struct, Generic[T]):
-    content: T
-
-
 REJECTED_PARTS = {
     "omit_defaults": msgspec.defstruct("Sparse", [("tries", int, 1)], omit_defaults=True),
     "is not supported": complex,
@@ -328,5 +319,18 @@ def test_inherited_type_argument_is_known_to_the_rules(variant: Variant) -> None
     subclass = new_class("Booking", (base,), exec_body=lambda scope: scope.update(__module__=__name__))
     if variant.kind is RecordKind.ATTRS:
         subclass = attrs.define(subclass, slots=False)
+    elif variant.kind is RecordKind.PYDANTIC_DATACLASS:
+        subclass = pydantic.dataclasses.dataclass(subclass)
     typed = variant.build(subclass, part=SUMMER)
     assert store(typed) == ""
+
+
+@pytest.mark.parametrize("kind", [RecordKind.DATACLASS, RecordKind.STRUCT])
+def test_final_field_may_hold_a_model(kind: RecordKind) -> None:
+    assert store(Variant(kind, has_model=False).holding(Final[Address], Address())) == ""
+
+
+def test_plain_dataclass_may_derive_from_one_of_pydantic() -> None:
+    base = Variant(RecordKind.PYDANTIC_DATACLASS, has_model=True).define(int)
+    subclass = dataclasses.make_dataclass("Invoice", [("total", int)], bases=(base,))
+    assert store(Typed(subclass, subclass(Address(), 1, 2))) == ""
