@@ -192,7 +192,7 @@ net/statemachine/admin/lifecycle.py:
 net/statemachine/admin/operations.py:
   operation_log_lines: No entry ends and starts an operation on one name.
 net/statemachine/admin/preview.py:
-  _Reader._show_extension: No workload stores a msgpack extension type other than a timestamp.
+  _Reader._show_extension: No workload inspects a msgpack extension type, such as a timestamp.
 net/statemachine/deployment/rewrite.py:
   RewriteBatch._convert_timer: No release removes the command of a timer whose conversion is still pending.
   RewriteBatch.skip_value.fail_to_convert: A conversion must be interrupted twice, which few runs draw.

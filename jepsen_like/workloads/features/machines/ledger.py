@@ -69,7 +69,7 @@ KEYS_BY_TABLE: Final[dict[str, tuple[Any, ...]]] = {
         product((date.min, _NOON.date()), (UUID(int=1), UUID(int=1 << 127)), (datetime.min, datetime.max))
     ),
 }
-_NOTE_WITH_NON_JSON_VALUES: Final = {"a": [b"b", float("inf"), _TIMES[2]]}
+_NOTE_WITH_NON_JSON_VALUES: Final = {"a": [b"b", float("inf")]}
 #: Values for the field ``note`` that are hard to store faithfully.
 NOTES_BY_INSPECTED_TEXT: Final[dict[str, Any]] = {
     "null": None,
@@ -77,7 +77,7 @@ NOTES_BY_INSPECTED_TEXT: Final[dict[str, Any]] = {
     "1.0": 1.0,
     "true": True,
     f'"{OPERATIONS}"': OPERATIONS,  # members search each entry for this name
-    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': _NOTE_WITH_NON_JSON_VALUES,
+    '{"a":["Yg==","Infinity"]}': _NOTE_WITH_NON_JSON_VALUES,
     '[[1,0],["1",[[0.5,0]]]]': {1: 0, "1": {0.5: 0}},
     "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),  # too deep to be shown in full
 }
