@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from enum import StrEnum
 from typing import Any, Final, Literal, NamedTuple
 
 #: The name of the block and the key. It is set in each task, on Trio or asyncio, and inherited by its child
 #: tasks. A search aims at their awaits, and a story follows their calls.
 CURRENT_TASK: Final = ContextVar[tuple[str, str] | None]("current_task", default=None)
+#: On the Trio thread of an asyncio client: the context of the asyncio task for which the current task works.
+#: None: the program runs on Trio, so the current context is its own.
+ASYNCIO_CONTEXT: Final = ContextVar[Context | None]("asyncio_context", default=None)
 
 
 class Reason(StrEnum):

@@ -12,18 +12,23 @@ Ts = TypeVarTuple("Ts")
 
 
 @asynccontextmanager
-async def in_background(task: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+async def in_background(
+    task: Callable[[], Awaitable[object]], *, shield: bool = False
+) -> AsyncIterator[None]:
     """Run ``task`` in the background while the body runs.
 
     An exception of the task cancels the body and is raised; an exception of the body takes precedence.
-    Neither is wrapped in an exception group.
+    Neither is wrapped in an exception group. With ``shield``, the task also runs during the cleanup of a
+    cancelled body.
     """
     errors: list[Exception] = []
     body = trio.CancelScope()
+    background = trio.CancelScope(shield=shield)
 
     async def run() -> None:
         try:
-            await task()
+            with background:
+                await task()
         except Exception as error:
             errors.append(error)
             body.cancel()
@@ -38,6 +43,7 @@ async def in_background(task: Callable[[], Awaitable[object]]) -> AsyncIterator[
     finally:
         nursery.cancel_scope.shield = True  # an outer cancellation must not replace the body's exception
         nursery.cancel_scope.cancel()
+        background.cancel()
         await manager.__aexit__(None, None, None)
     if errors:
         raise errors[0]

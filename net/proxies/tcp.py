@@ -58,7 +58,7 @@ class TcpProxy:
         """Serve until canceled, then close the listener."""
         addresses = [endpoint.address.authority for endpoint in self._endpoints]
         try:
-            async with trio.open_nursery() as nursery:
+            async with self._world.probe.limiter.limiting(self._world.clock), trio.open_nursery() as nursery:
                 nursery.start_soon(self._retry_inactive)
                 self._world.probe.log("info", "ready to proxy client requests", endpoints=addresses)
                 await self._limiter.accept_loop(listener, self._serve)

@@ -21,7 +21,7 @@ class _NullProbe:
     """A probe that discards everything."""
 
     step = None
-    limiter = WarningLimiter(now=lambda: 0.0, write=lambda *_: None)
+    limiter = WarningLimiter(write=lambda *_: None)
 
     def log(self, level: str, message: str, /, **fields: object) -> None: ...
 

@@ -30,7 +30,7 @@ class SimProbe:
     def __init__(self, process: Process, failures: list[tuple[int, str, BaseException]]) -> None:
         self._failures = failures
         self._process = process
-        self.limiter = WarningLimiter(lambda: process.host.engine.now / SECOND, self._write)
+        self.limiter = WarningLimiter(self._write)
         self.counts: dict[str, float] = {}
         self.gauges: dict[str, float] = {}
         self.sources: list[Callable[[], Iterable[Any]]] = []

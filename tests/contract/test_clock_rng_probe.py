@@ -118,8 +118,9 @@ def test_probe_accepts_all_calls(machine: Machine) -> None:
 def test_limiter_suppresses_a_message_at_its_limit(machine: Machine) -> None:
     async def body(world: World) -> None:
         limiter = world.probe.limiter
-        assert not limiter.try_suppress("slow")
-        admitted = [limiter.try_admit("warn", "slow", {"number": number}) for number in range(100)]
+        async with limiter.limiting(world.clock):
+            assert not limiter.try_suppress("slow")
+            admitted = [limiter.try_admit("warn", "slow", {"number": number}) for number in range(100)]
         assert 0 < admitted.count(True) < 100
 
     machine.run(body)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from itertools import islice
+from traceback import walk_tb
 from typing import Final
 
 from tercet.core.errors import TercetError
@@ -11,6 +14,9 @@ from tercet.net.statemachine.errors import StateMachineError
 #: The pause before another attempt to join or to read.
 PAUSE_SECONDS: Final = 0.25
 _MISCONFIGURED: Final = (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT)
+#: Limits on the work for one error. The traceback of an exception grows each time that it is raised again.
+_EXCEPTIONS_MAX: Final = 1000
+_FRAMES_MAX: Final = 1000
 
 
 def is_misconfigured(error: TercetError) -> bool:
@@ -31,3 +37,48 @@ def class_names(error: BaseException) -> tuple[str, ...]:
     if isinstance(error, BaseExceptionGroup):
         return tuple(sorted({name for child in error.exceptions for name in class_names(child)}))
     return (type(error).__name__,)
+
+
+@dataclass(frozen=True)
+class ErrorSource:
+    """The classes and traceback lines of an error's leaves and causes. Repeated failures have equal ones.
+
+    The last line would not suffice, because unrelated callers fail in the same line of a library.
+    """
+
+    names: tuple[str, ...]
+    lines: frozenset[tuple[type, str, int]]  # the class, the file and the line number
+
+    @classmethod
+    def of(cls, error: BaseException) -> ErrorSource:
+        lines = frozenset(
+            (type(part), frame.f_code.co_filename, line_number)
+            for part in _leaves_and_causes(error)
+            for frame, line_number in islice(walk_tb(part.__traceback__), _FRAMES_MAX)
+        )
+        return cls(class_names(error), lines)
+
+    def __str__(self) -> str:
+        return f"a task has failed with {', '.join(self.names)}"
+
+
+def _leaves_and_causes(error: BaseException) -> list[BaseException]:
+    """Return the exceptions that a traceback of ``error`` shows, each before its cause, but no groups."""
+    parts = []
+    pending = [error]
+    seen: set[int] = set()  # causes may form a cycle
+    while pending and len(seen) < _EXCEPTIONS_MAX:
+        current = pending.pop()
+        if id(current) in seen:
+            continue
+        seen.add(id(current))
+        cause = current.__cause__
+        if cause is None and not current.__suppress_context__:
+            cause = current.__context__
+        if isinstance(cause, Exception):  # the cancellation behind a timeout explains nothing
+            pending.append(cause)
+        if isinstance(current, BaseExceptionGroup):
+            pending.extend(reversed(current.exceptions))
+        else:
+            parts.append(current)
+    return parts

@@ -88,7 +88,7 @@ async def run_dns(
             sockets.enter_context(closing(await world.net.listen_udp(host, port))) for host, port in addresses
         ]
         http_listeners = await _listen_tcp(world, _bind_addresses(config.http_listen), sockets)
-        async with trio.open_nursery() as nursery:
+        async with world.probe.limiter.limiting(world.clock), trio.open_nursery() as nursery:
             dns_limiter = ConnectionLimiter(world, "DNS", min(budget.clients, TCP_CONNECTIONS_MAX))
             for socket, listener in zip(udp_sockets, tcp_listeners, strict=True):
                 nursery.start_soon(_serve_udp, zone, socket)

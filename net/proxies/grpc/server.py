@@ -80,6 +80,7 @@ async def run_proxy(
         # The proxy's clients check only their own connections, so they would not notice another cluster.
         identity = ClusterIdentity()
         async with (
+            world.probe.limiter.limiting(world.clock),
             open_client(
                 world,
                 config.endpoints,

@@ -76,22 +76,23 @@ async def run_proxy(
         config = with_auto_certificates(world, replace(config, listen_peer_urls=()))
         await listeners.open(config)
         world.probe.log("warn", "this proxy supports only the v2 API")
-        endpoints = Endpoints(world, config, await _initial_peers(world, config))
-        await endpoints.refresh()
-        # As in etcd, a proxy without a client certificate dials the members with its peer settings.
-        client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
-        dialer = Dialer(world, peer_client_tls(client_tls))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(endpoints.run)
-            upstreams = Upstreams(world, config.proxy, dialer, nursery)
-            router = V2ProxyHandler(config, endpoints, upstreams)
-            # Only the members know the users, so all callers of a proxy share the large pool for uploads.
-            serve = only_http(world, make_router_handler(router, is_authenticated=lambda *_: True))
-            _start_accepting(world, listeners, serve, nursery)
-            addresses = tuple(listener.address for listener in listeners.client)
-            world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
-            task_status.started(RunningProxy(addresses))
-            await trio.sleep_forever()
+        async with world.probe.limiter.limiting(world.clock):
+            endpoints = Endpoints(world, config, await _initial_peers(world, config))
+            await endpoints.refresh()
+            # As in etcd, a proxy without a client certificate dials the members with its peer settings.
+            client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
+            dialer = Dialer(world, peer_client_tls(client_tls))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(endpoints.run)
+                upstreams = Upstreams(world, config.proxy, dialer, nursery)
+                router = V2ProxyHandler(config, endpoints, upstreams)
+                # Only the members know the users, so all callers of a proxy share the large pool for uploads.
+                serve = only_http(world, make_router_handler(router, is_authenticated=lambda *_: True))
+                _start_accepting(world, listeners, serve, nursery)
+                addresses = tuple(listener.address for listener in listeners.client)
+                world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
+                task_status.started(RunningProxy(addresses))
+                await trio.sleep_forever()
     finally:
         listeners.close()
 

@@ -211,7 +211,9 @@ async def test_wait_for_the_lock_of_the_wal_can_be_cancelled(
         nursery.start_soon(tercet.member("n1", **ALONE).__aenter__)
         while f"Process {holder.pid}" not in caplog.text:  # noqa: ASYNC110
             await trio.sleep(0.01)
+        await trio.sleep(0.3)  # for another poll, whose warning is suppressed
         nursery.cancel_scope.cancel()
+    assert caplog.text.count(f"Process {holder.pid}") == 1
     RealDisk().lock("n1.etcd/lock").release()
 
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from tercet.net.common.address import read_url
+from tercet.net.common.warning_limiter import INTERVAL_SECONDS, SUMMARY
 from tercet.net.proxies.tcp import DIAL_SECONDS, TcpProxy
 from tercet.net.world import Connection, Listener, World
 from tercet.sim.world.world import SimWorld
@@ -166,3 +167,17 @@ def test_proxy_requires_an_endpoint() -> None:
 async def _no_endpoints(world: World) -> None:
     await trio.lowlevel.checkpoint()
     TcpProxy(world, [])
+
+
+def test_suppressed_warnings_are_counted_without_a_further_warning() -> None:
+    async def body(world: World) -> None:
+        async with trio.open_nursery() as nursery:
+            await Harness(world, nursery).proxy(1)
+            await world.clock.sleep(1)
+            for _ in range(3):
+                world.probe.log("warn", "again")
+            await world.clock.sleep(INTERVAL_SECONDS + 1)
+            assert world.probe.lines[-1][2:] == (SUMMARY, {"message": "again", "suppressed": 2})
+            nursery.cancel_scope.cancel()
+
+    run_in_world(body)

@@ -103,7 +103,7 @@ async def port(settings: TlsSettings, *, allow_plaintext: bool = False) -> Async
     listener = TlsListener(
         world, await world.net.listen("127.0.0.1", 0), credentials, allow_plaintext=allow_plaintext
     )
-    async with trio.open_nursery() as nursery:
+    async with world.probe.limiter.limiting(world.clock), trio.open_nursery() as nursery:
         found = Port(world, log, listener)
         nursery.start_soon(found.run)
         with trio.fail_after(90):

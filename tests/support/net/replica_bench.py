@@ -107,7 +107,7 @@ class RecordingProbe:
         self.events: list[Any] = []
         self.counted: list[tuple[str, float]] = []
         self.logged: list[str] = []
-        self.limiter = WarningLimiter(now=lambda: 0.0, write=lambda *_: None)
+        self.limiter = WarningLimiter(write=lambda *_: None)
 
     def step(self, event: object, effects: object, state: object) -> None:
         self.events.append(event)

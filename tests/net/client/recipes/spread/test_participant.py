@@ -21,7 +21,6 @@ from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX
 from tercet.net.client.recipes.spread.runner import Runner
 from tercet.net.client.recipes.task_errors import PAUSE_SECONDS
 from tercet.net.client.rpc.values import Delete, KeyValue, Put
-from tercet.net.common import warning_limiter
 from tercet.net.common.task_events import Reason
 
 from tests.support.net.client.recipes import (
@@ -380,20 +379,6 @@ async def test_error_of_one_claim_ends_the_block_and_all_tasks(
         async with Participant(env.client, runner, ["a", "b"], serve, 5, lambda: True).hold():
             await trio.sleep(5)
     assert trio.current_time() < started_at + 1 and not await rows(env)
-
-
-@recipe_test
-async def test_suppressed_warnings_are_summarized_periodically_and_at_the_exit(
-    env: RecipeEnv, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(warning_limiter, "INTERVAL_SECONDS", 0.3)
-    x = await join(env)
-    for step in (partial(trio.sleep, 0.5), x.block.leave):
-        env.log.warnings.clear()
-        for _ in range(5):
-            x.runner.warn("again")
-        await step()
-        assert len(env.log.warnings) == 2
 
 
 @recipe_test

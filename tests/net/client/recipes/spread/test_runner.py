@@ -132,15 +132,13 @@ def test_each_slow_cleanup_is_reported_once_when_it_is_due() -> None:
         log = SpreadLog()
         runner = Runner(world, "work", "x", task, has_table=True)
         claim = new_claim(world)
-        claim.cancel(Reason.REBALANCED)
-        async with trio.open_nursery() as nursery:
+        async with runner.log.open(), trio.open_nursery() as nursery:
             for duration, expected in [(50, 2), (60, 1), (0.5, 1)]:
                 run = Run(claim)
                 nursery.start_soon(runner.run, duration, run)
-                runner.expect_end(run, expected)
+                await trio.sleep(0.01)
+                runner.log.expect_end(run, "rebalanced", expected)
             for warnings in (0, 1, 2, 2):
-                runner.report_slow_cleanups()
-                runner.limiter.end_all_intervals()
                 assert len(log.warnings) == warnings
                 await trio.sleep(1.1)
             probe: Any = world.probe
