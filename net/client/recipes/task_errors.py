@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import islice
-from traceback import walk_tb
+from traceback import format_exception_only, walk_tb
 from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.net.statemachine.errors import StateMachineError
+from tercet.net.statemachine.jobs.options import ERROR_CHARACTERS_MAX, storable_error
 
 #: The pause before another attempt to join or to read.
 PAUSE_SECONDS: Final = 0.25
@@ -17,6 +18,9 @@ _MISCONFIGURED: Final = (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Statu
 #: Limits on the work for one error. The traceback of an exception grows each time that it is raised again.
 _EXCEPTIONS_MAX: Final = 1000
 _FRAMES_MAX: Final = 1000
+#: The exceptions in a stored error. With more, each text would be too short to read.
+_DESCRIBED_MAX: Final = 4
+_SEPARATOR: Final = "; "
 
 
 def is_misconfigured(error: TercetError) -> bool:
@@ -37,6 +41,32 @@ def class_names(error: BaseException) -> tuple[str, ...]:
     if isinstance(error, BaseExceptionGroup):
         return tuple(sorted({name for child in error.exceptions for name in class_names(child)}))
     return (type(error).__name__,)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error as a job stores it: the leaves of its groups, each followed by its causes."""
+    parts = _leaves_and_causes(error) or [error]
+    described = _most_informative(parts)
+    texts = list(dict.fromkeys("".join(format_exception_only(part)).strip() for part in described))
+    if len(parts) > len(described):
+        texts.append(f"and {len(parts) - len(described)} more")
+    # Shorten only the longest texts, so that a long message does not displace its cause.
+    space = ERROR_CHARACTERS_MAX - len(_SEPARATOR) * (len(texts) - 1)
+    shortened: dict[str, str] = {}
+    for text in sorted(texts, key=len):
+        share = space // (len(texts) - len(shortened))
+        shortened[text] = text[:share]
+        space -= len(shortened[text])
+    return storable_error(_SEPARATOR.join(shortened[text] for text in texts))
+
+
+def _most_informative(parts: list[BaseException]) -> list[BaseException]:
+    """Choose the first, the last (the root of a chain), and then one of each class. Keep their order."""
+    first_of_class: dict[type, int] = {}
+    for index, part in enumerate(parts):
+        first_of_class.setdefault(type(part), index)
+    ranked = dict.fromkeys([0, len(parts) - 1, *first_of_class.values(), *range(len(parts))])
+    return [parts[index] for index in sorted(islice(ranked, _DESCRIBED_MAX))]
 
 
 @dataclass(frozen=True)

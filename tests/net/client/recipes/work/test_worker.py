@@ -57,14 +57,15 @@ def test_failing_job_is_retried_and_keeps_its_error() -> None:
 
     async def task(key: int, value: str, held: Attempt) -> None:
         attempts.append(held.attempt)
-        raise ConnectionError(value)
+        raise ExceptionGroup("mirrors", [ConnectionError(value), TimeoutError()])
 
     async def scenario(world: SimulatedWorld, db: Client) -> None:
         async with db.work(Queue.jobs, task, slots=1, labels=["gpu"], node="a"):
             await db.call(Queue.add, [1], "down", label="gpu")
             await wait_for_counts(db, failed=1)
         status = await db.call(Queue.status, 1)
-        assert (attempts, status.node, status.error) == ([1, 2, 3], "a", "ConnectionError: down")
+        assert (attempts, status.node) == ([1, 2, 3], "a")
+        assert status.error == "ConnectionError: down; TimeoutError"
 
     run(scenario)
 
