@@ -32,8 +32,11 @@ JOB_TABLES: Final = 6
 #: Every member compares the names of enum members in a schema. No code branches on this: an older member
 #: ignores the names, and a newer one activates its class again if the stored schema lacks them.
 ENUM_NAMES: Final = 7
+#: Every member reads the job rows that count a worker's failures. No code branches on this: the rows are part
+#: of a class's schema, so they are written once a majority has that schema, as after an edit of the class.
+WORKER_FAILURES: Final = 8
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, ENUM_NAMES + 1)
+SUPPORTED: Final = range(INITIAL, WORKER_FAILURES + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from enum import IntEnum
 from typing import Any
 
 import pytest
@@ -61,6 +62,64 @@ def test_task_that_an_older_state_lacks_finishes_no_other_job(is_import: bool, t
         assert sorted(returned) == ["in the backup", "new"]
 
     with_cluster(main, options=options(Queue))
+
+
+def test_imported_copy_gives_no_job_to_a_worker_of_the_original() -> None:
+    class Copy(Queue, name="copy"):
+        pass
+
+    async def main(env: ClusterEnv) -> None:
+        async with env.connect() as db, db.work(Queue.jobs, succeed, slots=9):
+            header, rows = await export(db, "queue")
+            await send_rows(db, importing(header, "copy", replace=True), rows)
+            await db.call(Copy.add, [1])
+            counts = await db.call(Copy.counts)
+            assert (counts["workers"], counts["ready"]) == (0, 1)
+
+    with_cluster(main, options=options(Queue, Copy))
+
+
+def release(actions: str) -> Any:
+    action_type: Any = IntEnum("Action", actions)  # type: ignore[misc]
+
+    class Ops(tercet.StateMachine):
+        jobs: tercet.JobTable[str, Any] = tercet.job_options(max_attempts=1)
+        __annotations__["jobs"] = tercet.JobTable[str, action_type]
+
+        @tercet.command
+        def add(self, action: str) -> None:
+            self.jobs.add(action, action_type[action])
+
+        @tercet.query
+        def states(self) -> dict[str, str]:
+            return {key: self.jobs.status(key).state for key in self.jobs}
+
+    return Ops
+
+
+@pytest.mark.parametrize(
+    ("actions", "finished"), [("BACKUP RESTART", ["RESTART"]), ("BACKUP DELETE RESTART", [])]
+)
+def test_worker_stops_with_a_reason_when_it_could_misread_a_job(
+    actions: str, finished: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING, "tercet.work")
+    active = release("BACKUP RESTART DELETE")
+    seen = []
+
+    async def task(key: str, action: IntEnum, held: tercet.Attempt) -> None:
+        seen.append(action.name)
+
+    async def main(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db, db.work(release(actions).jobs, task, slots=2):
+            for action in ("RESTART", "DELETE"):
+                await db.call(active.add, action)
+                await trio.sleep(3)
+            states = await db.call(active.states)
+        assert seen == finished and list(states.values()) == ["ready"] * (2 - len(finished))
+
+    tercet.SimulatedWorld(1, members=1, machines=[active]).run(main)
+    assert "takes no jobs: its class differs from the active one" in caplog.text
 
 
 def test_import_shifts_due_times() -> None:

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 import anyio
@@ -189,6 +190,104 @@ def test_grace_finishes_short_jobs_and_then_stops_threads() -> None:
     run(scenario)
 
 
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_timeout_stops_tasks_and_threads_and_fails_their_attempts(backend: str, is_embedded: bool) -> None:
+    durations = {}
+
+    def block(held: Attempt) -> None:
+        while not held.lost:
+            time.sleep(0.1)
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        started_at = time.monotonic()
+        try:
+            if value == "finish":
+                await db.call(Queue.finish, key, "done", held=held)
+            if value == "thread":
+                await anyio.to_thread.run_sync(block, held)
+            else:
+                await anyio.sleep(3600)
+        finally:
+            durations[value] = round(time.monotonic() - started_at)
+
+    async def main() -> None:
+        client = tercet.member("n1", machines=[Queue]) if is_embedded else tercet.connect()
+        async with client as db, db.work(Queue.jobs, task, db, slots=3, timeout=2):
+            for key, value in enumerate(("sleep", "thread", "finish")):
+                await db.call(Queue.add, [key], value)
+            await anyio.sleep(2.7)
+            assert durations == {"sleep": 2, "thread": 2, "finish": 2}
+            for key in (0, 1):
+                status = await db.call(Queue.status, key)
+                assert status.error == "TimeoutError: the task has exceeded its timeout of 2 s"
+                assert (status.state, status.attempts) == ("scheduled", 1)
+
+    world = SimulatedWorld(1) if is_embedded else SimulatedWorld(1, members=1, machines=[Queue])
+    world.run(lambda world: world.host("a").run(lambda: anyio.run(main, backend=backend)))
+
+
+@pytest.mark.parametrize(
+    ("has_progress", "is_orderly", "state"),
+    [(True, True, "ready"), (False, True, "scheduled"), (True, False, "scheduled")],
+)
+def test_only_an_orderly_stop_after_a_command_skips_the_backoff(
+    has_progress: bool, is_orderly: bool, state: str
+) -> None:
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        if has_progress:
+            await db.call(Queue.change, key, "halfway", held=held)
+        await trio.sleep_forever()
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1])
+        with suppress(EOFError):
+            async with db.work(Queue.jobs, task, db, slots=1):
+                await trio.sleep(0.5)
+                if not is_orderly:
+                    raise EOFError
+        status = await db.call(Queue.status, 1)
+        assert (status.state, status.attempts) == (state, 1)
+
+    run(scenario)
+
+
+def test_task_does_not_inherit_the_context_of_the_task_that_has_made_room() -> None:
+    tenant = ContextVar("tenant", default="none")
+    seen = []
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        seen.append(tenant.get())
+        tenant.set("ann")
+        await db.call(Queue.finish, key, "done", held=held)
+        await trio.sleep(0.5)
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        await db.call(Queue.add, [1, 2])
+        async with db.work(Queue.jobs, task, db, slots=1):
+            await wait_for_counts(db, jobs=0)
+        assert seen == ["none", "none"]
+
+    run(scenario)
+
+
+@pytest.mark.costly
+def test_stalled_cluster_that_keeps_its_leases_cancels_no_task() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        starts: list[int] = []
+        await db.call(Queue.add, [1])
+        world.host("a").start(serve, 45, starts)
+        await wait_for_counts(db, running=1)
+        with world.inflict("slow-apply", world.members[0], amount=12_000):
+            with trio.move_on_after(1):
+                await db.call(Queue.cancel, 2)  # every poll waits behind this entry
+            await trio.sleep(30)
+        await wait_for_counts(db, jobs=0)
+        assert starts == [1]
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("is_exit", [False, True])
 def test_job_that_ends_its_block_uses_its_attempts(is_exit: bool) -> None:
     async def task(started: trio.Event, key: int, value: str, held: Attempt) -> None:
@@ -333,6 +432,8 @@ def test_idle_worker_writes_no_more_than_a_lease() -> None:
         ("grace", -1),
         ("ttl", 0),
         ("node", 1),
+        ("timeout", 0),
+        ("timeout", "1"),
     ],
 )
 def test_bad_option_is_named(option: str, value: Any) -> None:
