@@ -21,10 +21,12 @@ ANOMALIES = {
     "job-frees-place-early": "exceed the limit of their group",
     "job-exceeds-slots": "3 attempts in 2 slots",
     "job-overtakes-retry": "in a group with a limit of 1",
+    "job-overtakes-on-failure": "before the on_failure",
     "job-ignores-priority": "has overtaken the ready jobs",
     "job-waits-beside-slot": "the ready jobs to run in the free slots",
     "job-keeps-lost-worker": "the removal of an expired worker",
 }
+SMALL_KNOBS = {"jobs.steps_max": 1, "jobs.per_page": 2, "jobs.fetch_bytes": 1}
 plan = partial(
     seeded_plan, nodes=1, seconds=4.0, clients=1, pause_ms=2000, workloads=("register", "jobs"), schedule=()
 )
@@ -40,7 +42,7 @@ def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     pytest.fail("no run has found the bug")
 
 
-@pytest.mark.parametrize("knobs", [{}, {"jobs.steps_max": 1, "jobs.per_page": 2}], ids=["default", "small"])
+@pytest.mark.parametrize("knobs", [{}, SMALL_KNOBS], ids=["default", "small"])
 def test_workload_passes_without_a_bug(knobs: dict[str, int]) -> None:
     outcome, _ = run_plan(plan(seed=1, knobs=knobs))
     assert outcome.verdict == "valid", outcome.reason

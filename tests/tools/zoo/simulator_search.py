@@ -131,6 +131,7 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "job-overtakes-retry": SearchHint("all", (3,), "jobs"),
         "job-ignores-priority": SearchHint("all", (3,), "jobs"),
         "job-waits-beside-slot": SearchHint("all", (3,), "jobs"),
+        "job-overtakes-on-failure": SearchHint("all", (3,), "jobs"),
         "job-keeps-lost-worker": SearchHint("all", (3,), "jobs"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
         "snapshot-ahead-of-metadata": SearchHint(

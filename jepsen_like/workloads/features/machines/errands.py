@@ -44,6 +44,7 @@ class Listing:
     workers: list[WorkerLoad]
     completed: list[int]
     given_up: list[int]
+    overtaken: list[int]
 
 
 class Errands(StateMachine):
@@ -53,6 +54,7 @@ class Errands(StateMachine):
     iteration: int = 0
     completed: list[int]  # the key of each call of ``complete``
     given_up: list[int]  # the key of each call of ``give_up``
+    overtaken: list[int]  # the jobs of the serial group whose successors have started before ``give_up``
 
     @command
     def replace(self, iteration: int, errands: list[Errand]) -> int:
@@ -61,6 +63,7 @@ class Errands(StateMachine):
             self.iteration = iteration
             self.completed = []
             self.given_up = []
+            self.overtaken = []
             self.jobs.set_group_limit("pair", GROUP_LIMITS["pair"])
             for key, job in enumerate(errands):
                 self.jobs.discard(key)
@@ -85,6 +88,9 @@ class Errands(StateMachine):
     @command
     def give_up(self, key: int) -> None:
         self.given_up.append(key)
+        serial_keys = [number for number in self.jobs if self.jobs[number].group == "serial"]
+        if key in serial_keys and any(self.jobs.status(number).state == "running" for number in serial_keys):
+            self.overtaken.append(key)
 
     @query
     def listing(self) -> Listing:
@@ -92,4 +98,4 @@ class Errands(StateMachine):
         rows = getattr(self, part_name("jobs", "workers"))
         workers = [WorkerLoad(row.node, row.labels, attempts[worker]) for worker, row in rows.items()]
         jobs = {key: self.jobs.status(key) for key in self.jobs}
-        return Listing(jobs, workers, self.completed, self.given_up)
+        return Listing(jobs, workers, self.completed, self.given_up, self.overtaken)

@@ -151,6 +151,9 @@ class JobTasks:
             ends = listing.completed.count(key) + listing.given_up.count(key)
             check(ends <= 1, f"the job {key} has finished or failed {ends} times")
 
+        text = f"the serial group has continued before the on_failure of the jobs {listing.overtaken}"
+        check(not listing.overtaken, text, violates="job order")
+
         running_keys = [key for key, job in listing.jobs.items() if job.state == "running"]
         cancelled_keys = [key for key in self._keys_with_places() if key not in listing.jobs]
         self._check_group_limits(running_keys + cancelled_keys)
