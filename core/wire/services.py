@@ -34,6 +34,12 @@ SNAPSHOT_INTACT: Final = "tercet-snapshot-intact"
 #: Such a key for ``Maintenance.MoveLeader``. With "true", a follower forwards the request, and the target 0
 #: lets the leader choose.
 FORWARD_TRANSFER: Final = "tercet-forward-transfer"
+#: Such a key for a ``KV.Txn`` that only gets single keys. With "true", the member may omit the last results.
+PARTIAL_RESULTS: Final = "tercet-partial-results"
+
+#: The response to a batch of calls ends with the result that takes it beyond this size, and the client sends
+#: the other calls again. Otherwise none of them would succeed on a link that is too narrow for all results.
+BATCH_RESPONSE_BYTES: Final = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tercet.core.machine import Command, Machine
 from tercet.core.mvcc.incremental import FIRST_BATCH, finish
 from tercet.core.mvcc.multi_get import KEYS_MAX, as_multi_get, is_short
+from tercet.core.mvcc.responses import SUCCEEDED
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -55,7 +56,22 @@ def test_multi_get_equals_the_transaction_in_steps(ranges: list[rpc.RangeRequest
     assert outcome_of(lambda machine: machine.multi_get(gets)) == outcome_of(read_in_steps)
 
 
+@given(st.lists(GETS.filter(lambda get: get.revision == 0), min_size=1, max_size=20), st.integers(0, 600))
+def test_limited_multi_get_ends_with_the_result_that_exceeds_the_limit(
+    gets: list[rpc.RangeRequest], bytes_max: int
+) -> None:
+    machine = KvMachine(a="1", long="3" * 200).machine
+    prefixes = [machine.multi_get(gets[:count])[1] for count in range(1, len(gets) + 1)]
+    expected = next((body for body in prefixes if len(body) - len(SUCCEEDED) > bytes_max), prefixes[-1])
+    machine.counters.clear()
+    assert machine.multi_get(gets, bytes_max)[1] == expected
+    assert machine.counters.ranges == len(rpc.TxnResponse.FromString(expected).responses)
+
+
 OTHER_OPERATIONS = {
+    "a sort by value": rpc.RequestOp(
+        request_range=rpc.RangeRequest(key=b"a", sort_target=rpc.RangeRequest.VALUE)
+    ),
     "a put": put_op(b"b"),
     "a deletion": delete_op(b"b"),
     "a nested transaction": nested(GET),

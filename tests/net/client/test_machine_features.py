@@ -221,5 +221,5 @@ def test_batched_call_is_sent_again_if_earlier_results_fill_the_response(
                 callers.start_soon(add)
         assert sorted(results) == list(range(1, 10))
 
-    monkeypatch.setattr(call_runner, "RESULT_BYTES_MAX", 1)
+    monkeypatch.setattr(call_runner, "BATCH_RESPONSE_BYTES", 1)
     with_cluster(test, options=OPTIONS)

@@ -15,6 +15,7 @@ from tercet.core.mvcc.incremental import PAGE_KEYS
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import BATCH_RESPONSE_BYTES, PARTIAL_RESULTS
 from tercet.net.client.rpc.reads import BATCH_READS_MAX
 from tercet.net.common.call import Methods, StreamCall, UnaryCall
 from tercet.net.server import read_scheduler
@@ -285,3 +286,22 @@ def test_queued_gets_and_the_scans_of_their_client_take_turns(method: str, keys:
 
     with override_knobs({"work_budget.steps_max": 1, "range.page_keys": 1}):
         with_services(test)
+
+
+@pytest.mark.parametrize("serializable", [False, True])
+@pytest.mark.parametrize(("metadata", "expected_results"), [({}, 8), ({PARTIAL_RESULTS: "true"}, 3)])
+def test_inline_and_queued_gets_omit_results_only_if_the_client_accepts_that(
+    metadata: dict[str, str], expected_results: int, serializable: bool
+) -> None:
+    get = rpc.RangeRequest(key=b"large", serializable=serializable)
+    txn = rpc.TxnRequest(success=[rpc.RequestOp(request_range=get)] * 8)
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.put(b"large", bytes(BATCH_RESPONSE_BYTES // 3))
+        calls = [harness.call("KV/Txn", txn, None, **metadata) for _ in range(20)]
+        assert not calls[-1].responded  # the work budget is spent
+        for call in calls:
+            await call.finished.wait()
+            assert len(rpc.TxnResponse.FromString(call.response).responses) == expected_results
+
+    with_services(test)

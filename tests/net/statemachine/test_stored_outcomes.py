@@ -102,7 +102,7 @@ def test_limits_of_a_user_drop_its_oldest_outcomes_and_keys(monkeypatch: pytest.
 
 
 def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(call_runner, "RESULT_BYTES_MAX", 2500)
+    monkeypatch.setattr(call_runner, "BATCH_RESPONSE_BYTES", 2500)
     harness = Harness(Desk)
     harness.request(Calls("desk", "report", [], 7), action=Action.OPEN_SESSION)
     first, second = (Calls("desk", "report", ["[1000]"], 7, [sequence], 1) for sequence in (1, 2))
