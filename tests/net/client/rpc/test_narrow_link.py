@@ -52,6 +52,14 @@ async def command_with_result(db: tercet.Client, number: int, size: int) -> None
     assert await db.call(Archive.produce, number, size) == text_of(number, size)
 
 
+async def command_with_argument(db: tercet.Client, number: int, size: int) -> None:
+    assert await db.call(Archive.accept, text_of(number, size)) == size
+
+
+async def command_with_chinese_argument(db: tercet.Client, _number: int, size: int) -> None:
+    assert await db.call(Archive.accept, "茶" * (size // 3)) == size // 3
+
+
 @pytest.mark.parametrize(
     ("call", "size"),
     [
@@ -61,6 +69,8 @@ async def command_with_result(db: tercet.Client, number: int, size: int) -> None
         (query, 10_000),
         (command_with_result, 10_000),
         (command_with_result, 100_000),
+        (command_with_argument, 10_000),
+        (command_with_chinese_argument, 10_000),
     ],
 )
 def test_most_concurrent_calls_succeed_if_the_link_can_carry_most(
