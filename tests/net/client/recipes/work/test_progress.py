@@ -212,9 +212,10 @@ class Run:
         await self.worker("narrow", slots=count)
 
     async def choked(self) -> None:
-        """Its link needs longer than a timeout for one large value."""
-        await self.worker("choked")
-        self.world.inflict("bandwidth", "choked", amount=self.random.choice([10, 30]))
+        """Their links need longer than a timeout for one large value."""
+        for number in range(self.random.randint(1, 3)):
+            await self.worker(f"choked{number}")
+            self.world.inflict("bandwidth", f"choked{number}", amount=self.random.choice([10, 30]))
         self.sizes.append(200_000)
 
     async def poison(self) -> None:
