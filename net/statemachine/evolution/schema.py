@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
-from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field
+from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field, is_scheduler_table
 from ..values.shape import TABLE, UNION, VERSION_MAX, Shape
 from .enums import enum_problem, has_numbered_enum
 
@@ -269,7 +269,10 @@ class Plan:
 
         merger = Merger(is_same_version=self._is_same_version)
         shape = merger.merge(name, old_field.shape, new_shape)
-        must_update_old_values = merger.has_new_attribute or shape.conversion_versions()
+        # The defaults in the scheduler's rows never change, so those need no stamp. During an upgrade, a
+        # member of the previous build reads them too: it ignores a new attribute, but stops at a stamp.
+        needs_defaults = merger.has_new_attribute and not is_scheduler_table(name)
+        must_update_old_values = needs_defaults or shape.conversion_versions()
         if not must_update_old_values:
             return replace(old_field, shape=shape)
         # Values that are written from now on carry the next stamp. A value with a lower one is migrated when
