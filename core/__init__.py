@@ -8,7 +8,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     etcd
     backend_schema
     machine
-    state_hash
+    state_hash  repair
     auth  apply_version  lifecycle  alarms  machine_rows  versions  v2  force_new_cluster
     lease  members  incarnation_rule
     command

@@ -35,8 +35,11 @@ ENUM_NAMES: Final = 7
 #: Every member reads the job rows that count a worker's failures. No code branches on this: the rows are part
 #: of a class's schema, so they are written once a majority has that schema, as after an edit of the class.
 WORKER_FAILURES: Final = 8
+#: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
+#: version keeps it from opening the backend. Entries do the same as before.
+CHECKSUM_SUM: Final = 8
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, WORKER_FAILURES + 1)
+SUPPORTED: Final = range(INITIAL, CHECKSUM_SUM + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

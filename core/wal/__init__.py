@@ -14,7 +14,7 @@ from .format import (
     encode_header,
     segment_name,
 )
-from .reader import Recovery, Tail, Torn, read_record, recover
+from .reader import Recovery, Tail, Torn, next_valid_position, read_record, recover
 from .record import Position, Record, encode_record
 
 __all__ = [
@@ -32,6 +32,7 @@ __all__ = [
     "decode_header",
     "encode_header",
     "encode_record",
+    "next_valid_position",
     "read_record",
     "recover",
     "segment_name",

@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from tercet.core.errors import CannotApply, Corruption
 from tercet.core.rpc_errors import RpcError, unimplemented
 from tercet.core.wire.grpc import parse_timeout
 from tercet.net.common.call import Methods, StreamHandler, UnaryHandler, UnaryTask
@@ -42,6 +43,7 @@ class LocalClient(RpcClient):
         endpoints: The URLs that name the member in errors.
         has_leader: Returns whether the member knows a leader.
         is_paused: Returns whether the member has paused (``net.replica.fitness``).
+        fail_member: See ``RunningMember.fail``.
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.
@@ -56,6 +58,7 @@ class LocalClient(RpcClient):
         *,
         has_leader: Callable[[], bool],
         is_paused: Callable[[], bool],
+        fail_member: Callable[[Exception], None],
         request_timeout: float,
         login: tuple[str, str] | None = None,
         complete_advice: Callable[[str], str] | None = None,
@@ -69,6 +72,7 @@ class LocalClient(RpcClient):
         self._methods = methods
         self._has_leader = has_leader
         self._is_paused = is_paused
+        self._fail_member = fail_member
         self._why_misread = why_misread
 
     def is_member_paused(self) -> bool:
@@ -84,7 +88,9 @@ class LocalClient(RpcClient):
         return message if self._complete_advice is None else self._complete_advice(message)
 
     def _open_local_channel(self, tasks: ShieldedTasks) -> LocalChannel:
-        return LocalChannel(self.world, self._methods, tasks, self._has_leader, self.complete_advice)
+        return LocalChannel(
+            self.world, self._methods, tasks, self._has_leader, self.complete_advice, self._fail_member
+        )
 
 
 class LocalConnector(Connector):
@@ -111,7 +117,12 @@ class LocalConnector(Connector):
 
 
 class LocalChannel(GrpcChannel):
-    """A channel that dispatches calls to ``methods``. Their handlers run in ``tasks``."""
+    """A channel that dispatches calls to ``methods``. Their handlers run in ``tasks``.
+
+    Those tasks, and callers of synchronous handlers, belong to the program. So an error that must stop the
+    member (``net.connections.handler_errors``) goes to ``fail_member``. Its call stays open until the end of
+    the member cancels the program's block, because no other error may overtake ``MemberStopped``.
+    """
 
     is_behind = False  # responses are handed to the caller without buffering
     response_copies = 3  # the client joins the parts, parses them, and extracts the values
@@ -123,9 +134,11 @@ class LocalChannel(GrpcChannel):
         tasks: ShieldedTasks,
         has_leader: Callable[[], bool],
         complete_advice: Callable[[str], str],
+        fail_member: Callable[[Exception], None],
     ) -> None:
         super().__init__(world.clock)
         self.complete_advice = complete_advice
+        self.fail_member = fail_member
         #: Records the unary calls.
         self.traffic = traffic_of(methods)
         self._methods = methods
@@ -221,12 +234,18 @@ class UnaryCall(Call):
             self.scope = trio.CancelScope()
             self._tasks.start_soon(self._serve, self._handler, self.scope)
         else:
-            self._handler(self)
+            try:
+                self._handler(self)
+            except (Corruption, CannotApply) as error:
+                self.client.fail_member(error)
 
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, handler: UnaryTask, scope: trio.CancelScope) -> None:
         with scope:
-            await handler.run(self)
+            try:
+                await handler.run(self)
+            except* (Corruption, CannotApply) as errors:
+                self.client.fail_member(errors)
 
     @property
     def client(self) -> LocalChannel:
@@ -322,14 +341,18 @@ class StreamingCall(Call):
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, handler: StreamHandler) -> None:
         """Run the handler until it returns or the call is cancelled, and end the call with its status."""
+        assert isinstance(self._channel, LocalChannel)
         stream = LocalServerStream(self)
         with self.scope:
             try:
-                await handler(stream)
-            except RpcError as error:
-                stream.finish(error.code, error.message)
-            else:
-                stream.finish()
+                try:
+                    await handler(stream)
+                except RpcError as error:
+                    stream.finish(error.code, error.message)
+                else:
+                    stream.finish()
+            except* (Corruption, CannotApply) as errors:
+                self._channel.fail_member(errors)
 
 
 class LocalServerStream:

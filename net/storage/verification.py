@@ -20,7 +20,7 @@ _ROW_COST_BYTES: Final = 2 << 10
 
 
 def verify_in_steps(view: BackendView) -> Steps[None]:
-    """Read every row of a view. Raises ``Corruption`` as ``BackendView.rows`` does, or ``OSError``."""
+    """Read every row of a view. Raises ``Damaged`` as ``BackendView.rows`` does, or ``OSError``."""
     step_bytes = 0
     for _, _, value in view.rows():
         step_bytes += len(value) + _ROW_COST_BYTES

@@ -217,7 +217,8 @@ class MaintenanceService:
             error = check_compaction(revision, compacted, newest)
             if error is not None:
                 raise error.fresh()
-        hashed = yield from hash_in_pages(store, revision or newest)
+        with self._parts.replica.integrity.failing_request_on_damage():
+            hashed = yield from hash_in_pages(store, revision or newest)
         response = rpc.HashKVResponse(hash=hashed, compact_revision=compacted)
         if self._behavior.storage_fields:
             response.hash_revision = revision or newest

@@ -30,7 +30,11 @@ class Member:
 
     def set_quota(self, quota: int) -> None:
         self.views = OpenViews(
-            self.probe, lambda: (self.backend.size(), self.backend.size_in_use()), quota, lambda: True
+            self.probe,
+            lambda: (self.backend.size(), self.backend.size_in_use()),
+            quota,
+            lambda: True,
+            pytest.fail,
         )
 
     def view(self) -> BackendView:
@@ -108,7 +112,7 @@ def test_size_at_which_a_view_is_revoked(
     member: Member, opened_at: tuple[int, int], used_bytes: int, has_room: bool, file_bytes_max: int
 ) -> None:
     sizes = opened_at
-    views = OpenViews(member.probe, lambda: sizes, 1000, lambda: has_room)
+    views = OpenViews(member.probe, lambda: sizes, 1000, lambda: has_room, pytest.fail)
     view = views.track(member.backend.view())
     sizes = (file_bytes_max, used_bytes)
     views.enforce()
