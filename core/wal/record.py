@@ -1,7 +1,7 @@
 """The WAL record format. One record holds everything that one fsync makes durable.
 
 A record has a hard state, entries, or both. At most one record is written but not yet synced, so a crash can
-tear only the last one. Recovery must distinguish a torn record (never acknowledged: discard it) from a
+tear only the last one. Recovery must distinguish a torn record (not yet synced: discard it) from a
 corrupted one (acknowledged: stop). A disk writes each sector atomically and segments are zero-filled, so a
 torn record has a sector that is still all zeros. The format guarantees that a complete record has none:
 

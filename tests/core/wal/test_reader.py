@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
-from tercet.core.errors import Corruption
+from tercet.core.errors import Corruption, Damaged
 from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import (
@@ -118,3 +120,67 @@ def test_header_inside_a_torn_record_does_not_cause_a_read_of_its_length() -> No
     recovery.feed(log.name, Segment(), last=True)
     assert recovery.tail is not None
     assert recovery.tail.torn == Torn(HEADER_BYTES, HEADER_BYTES + SECTOR + 100)
+
+
+def read_skipping(*files: bytes) -> Recovery:
+    recovery = Recovery(OWNER, skips_damage=True)
+    for number, data in enumerate(files):
+        recovery.feed(f"segment-{number}", data, last=number == len(files) - 1)
+    return recovery
+
+
+def random_segments(rng: random.Random) -> list[Log]:
+    """Return a log with votes, snapshots, and entries that replace earlier ones."""
+    logs = [Log()]
+    hard_state = HardState(1)
+    base_index = 0
+    next_index = 1
+    for term in range(1, rng.randint(3, 12)):
+        kind = rng.choice(("append", "append", "append", "replace", "vote", "vote", "snapshot", "segment"))
+        if kind == "segment":
+            logs.append(Log(len(logs), next_index, logs[-1].position.crc).add(hard_state))
+        elif kind == "vote":
+            hard_state = HardState(term, rng.randint(1, 3))
+            logs[-1].add(hard_state)
+        elif kind == "snapshot":
+            base_index = next_index + 2
+            next_index = base_index + 1
+            logs[-1].add(hard_state, base=(base_index, term))
+        else:
+            first = next_index if kind == "append" else rng.randint(base_index + 1, next_index)
+            next_index = first + rng.randint(1, 3)
+            logs[-1].add(rng.choice((None, hard_state)), *(Entry(term, n) for n in range(first, next_index)))
+    return logs
+
+
+def test_skipping_a_damaged_record_yields_the_exact_vote_and_a_suffix_of_the_entries() -> None:
+    rng = random.Random(1)
+    skipped_count = 0
+    for _ in range(1000):
+        logs = random_segments(rng)
+        files = [bytearray(log.file) for log in logs]
+        intact = read(*map(bytes, files))
+        number = rng.choice([number for number, log in enumerate(logs) if len(log.ends) > 1])
+        files[number][rng.randrange(HEADER_BYTES, logs[number].ends[-1])] ^= 1 << rng.randrange(8)
+        try:
+            recovery = read_skipping(*map(bytes, files))
+        except Damaged:
+            continue
+        skipped_count += 1
+        assert recovery.damage is not None
+        assert (recovery.hard_state, recovery.next_index) == (intact.hard_state, intact.next_index)
+        assert recovery.entries == intact.entries[len(intact.entries) - len(recovery.entries) :]
+        assert recovery.tail == intact.tail
+    assert 200 < skipped_count < 800
+
+
+def test_intact_records_that_contradict_each_other_are_no_damage() -> None:
+    log = (
+        Log()
+        .add(HardState(1), *entries(1, 2))
+        .add(HardState(1), *entries(4, 5))
+        .add(HardState(2), Entry(2, 6))
+    )
+    with pytest.raises(Corruption, match="does not follow") as raised:
+        read_skipping(log.file)
+    assert not isinstance(raised.value, Damaged)

@@ -6,25 +6,27 @@ These tests change only keys and values, never the sizes and offsets that LMDB f
 from __future__ import annotations
 
 import mmap
+import random
 import re
 import shutil
-from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tercet.core.apply_version import SUPPORTED
+from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, encode_activation
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
-from tercet.core.errors import Corruption
+from tercet.core.command import Command, encode_command
+from tercet.core.errors import Corruption, Damaged
 from tercet.core.etcd.snapshot import HASH_BYTES
 from tercet.core.machine import Machine
 from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET, encode_gone
 from tercet.core.mvcc.incremental import finish
-from tercet.core.raft.types import SnapshotMeta
+from tercet.core.raft.types import Entry, HardState, SnapshotMeta
 from tercet.net.cli.ctl.backend_export import as_snapshot
 from tercet.net.cli.ctl.connect import world
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
@@ -32,15 +34,17 @@ from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.real.backend import RealBackend, add_checksum
 from tercet.net.real.thread_pool import DiskThreads
-from tercet.net.server.services.snapshots import SnapshotView, _messages_in_steps
+from tercet.net.server.services.snapshots import SnapshotService, SnapshotView, _messages_in_steps
 from tercet.net.storage.committer import Committer, CommitterConfig
 from tercet.net.storage.record_chunks import ChunkCommit
 from tercet.net.storage.verification import STEP_BYTES, verify_backend, verify_in_steps
+from tercet.net.storage.views import ViewDamaged
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Change
 
 from tests.support.core import recorded_workload
-from tests.support.net.storage.entries import ME, attach_replica
+from tests.support.net.idle_replica import apply_entry
+from tests.support.net.storage.entries import ME, TERM, attach_replica
 
 BUCKETS = (*Machine().loaders(), META_BUCKET, DATA_BUCKET, INDEX_BUCKET, GONE_BUCKET)
 NUMBERED_ROWS = [("rows", b"%04d" % number, bytes(100)) for number in range(1000)]
@@ -120,18 +124,23 @@ async def test_flip_in_each_kind_of_row_fails_start_backup_and_transfer(
     committer = Committer(world(), str(tmp_path), storage, CommitterConfig())
     parts: Any = SimpleNamespace(committer=committer, replica=attach_replica(world(), committer))
     row = max(row for row in rows if row[0] == bucket)
+
+    async def download(view: SnapshotView) -> None:
+        await SnapshotService(world(), parts)._read(view, world().budget.run(_messages_in_steps(view)))
+
     with closing(storage), closing(committer.backend), SnapshotView(parts, "build") as backup:
         assert list(_messages_in_steps(backup))
         for offsets, mask in flips_in_row(path, *row):
             with flipped(path, offsets, mask):
                 shutil.copy(path, stopped)
-                with pytest.raises(Corruption), SnapshotView(parts, "build") as new_backup:
-                    list(_messages_in_steps(new_backup))
-                with pytest.raises(Corruption):  # the damage appears during a download
-                    list(_messages_in_steps(backup))
-                with pytest.raises(Corruption), closing(committer.view_for_peer(2)[1]) as view:
+                with pytest.raises(ViewDamaged), SnapshotView(parts, "build") as new_backup:
+                    await download(new_backup)
+                with pytest.raises(ViewDamaged):  # the damage appears during a download
+                    await download(backup)
+                with pytest.raises(ViewDamaged), closing(committer.view_for_peer(2)[1]) as view:
                     list(view.rows())
-            with pytest.raises(Corruption):
+                assert "is damaged" in parts.replica.integrity.damage
+            with pytest.raises(Damaged):
                 Committer(world(), str(tmp_path / "stopped"), storage, CommitterConfig())
             with pytest.raises(Failure, match="is damaged"):
                 export(stopped)
@@ -151,6 +160,69 @@ def test_damaged_key_in_a_branch_page_is_detected_or_harmless(tmp_path: Path) ->
                 except Corruption as error:
                     errors.append(str(error))
     assert any("out of order" in error for error in errors)
+
+
+def test_lost_page_write_is_detected_by_the_sum(tmp_path: Path) -> None:
+    path = tmp_path / "backend"
+    with closing(create(path, [*NUMBERED_ROWS, ("seats", b"7", b"owner 0")])) as backend:
+        backend.start_summing()
+        backend.commit_now([("seats", b"7", b"owner 1")])
+        verify_backend(backend)
+        # A page that has missed its last write holds an older version of the row, with a valid checksum.
+        old_row = add_checksum(b"seats\x007", b"owner 0")
+        with path.open("r+b") as file:
+            for offset in offsets_of(path, add_checksum(b"seats\x007", b"owner 1")):
+                file.seek(offset)
+                file.write(old_row)
+        assert backend.get("seats", b"7") == b"owner 0"
+        backend.commit_now([("seats", b"7", b"owner 2")])  # overwriting the row does not hide the loss
+        with pytest.raises(Damaged, match="from different commits"):
+            verify_backend(backend)
+
+
+async def test_sum_stays_correct_through_commits_a_defragmentation_and_a_tool(tmp_path: Path) -> None:
+    path = tmp_path / "backend"
+    rng = random.Random(1)
+    rows = {b"%04d" % number: bytes(5000) for number in range(2000)}  # a copy takes several steps
+
+    def change_rows() -> None:
+        changes = [(b"%04d" % rng.randrange(2100), rng.choice((None, rng.randbytes(9)))) for _ in range(50)]
+        rows.update(changes)
+        backend.commit_now(("rows", key, value) for key, value in changes)
+        verify_backend(backend)
+
+    @asynccontextmanager
+    async def between_steps() -> AsyncIterator[None]:
+        change_rows()
+        yield
+
+    with closing(create(path, [("rows", key, value) for key, value in rows.items()])) as backend:
+        backend.start_summing()
+        await backend.defragment(guard=between_steps)
+    with closing(RealBackend(str(path), DiskThreads(1))) as backend:  # as a tool, which starts no sum
+        change_rows()
+        with closing(backend.view()) as view:
+            stored = {key: bytes(value) for _, key, value in view.rows()}
+        assert stored == {key: value for key, value in rows.items() if value is not None}
+        assert backend._environment.row_count() == len(stored) + 1
+
+
+@pytest.mark.parametrize("version", [CHECKSUM_SUM - 1, CHECKSUM_SUM])
+async def test_sum_is_stored_only_once_older_builds_reject_the_backend(tmp_path: Path, version: int) -> None:
+    storage, _ = await Storage.open(world(), str(tmp_path), ME, segment_bytes=4096)
+    with (
+        closing(storage),
+        closing(Committer(world(), str(tmp_path), storage, CommitterConfig())) as committer,
+    ):
+        replica = attach_replica(world(), committer)
+        entry = Entry(TERM, 1, encode_command(Command.APPLY_VERSION, 1, 1, encode_activation(version, ())))
+        await storage.append(HardState(TERM), (entry,))
+        apply_entry(replica, entry)
+        await committer.commit()
+        with closing(committer.backend.view()) as view:
+            hidden_rows = committer.backend._environment.row_count() - len(list(view.rows()))
+        assert committer.backend.get("apply_version", b"active") == b"%d" % version
+        assert hidden_rows == (version >= CHECKSUM_SUM)
 
 
 def test_wrong_number_of_rows_is_detected(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def idle_replica(
 
 
 def _stopped_world() -> Any:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    clock = SimpleNamespace(monotonic=lambda: 0.0, wall=lambda: 0.0)
     return SimpleNamespace(clock=clock, probe=RecordingProbe(), new_waker=Waker, environment={})
 
 

@@ -86,8 +86,8 @@ class CommitterBench:
         return polls / 100
 
 
-def on_bench(test: Callable[[CommitterBench], Awaitable[None]], **config: Any) -> None:
-    """Run ``test`` for at most 5 simulated seconds. The keywords are fields of ``CommitterConfig``."""
+def on_bench(test: Callable[[CommitterBench], Awaitable[None]], seconds: float = 5, **config: Any) -> None:
+    """Run ``test`` for at most ``seconds`` of virtual time. ``config`` is for ``CommitterConfig``."""
     sim = SimWorld(1, ("n",))
     sim.host("n").disk.sync_latency_ns = 1_000
 
@@ -95,7 +95,7 @@ def on_bench(test: Callable[[CommitterBench], Awaitable[None]], **config: Any) -
         world = sim.adopt("n")
         storage, _ = await Storage.open(world, "/data", ME, segment_bytes=4096)
         async with trio.open_nursery() as nursery:
-            with world.clock.timeout(5) as scope:
+            with world.clock.timeout(seconds) as scope:
                 await test(CommitterBench(sim.host("n"), world, storage, CommitterConfig(**config), nursery))
             assert not scope.cancelled_caught
             nursery.cancel_scope.cancel()
