@@ -152,6 +152,8 @@ class Cluster:
         self.peers: tuple[str, ...] = ()
         #: By member ID: since when it may be removed, because it leaves or has lost its data.
         self.removable: dict[int, float] = {}
+        #: By the ID of a damaged member: the highest commit index when it was damaged.
+        self.damaged_at_index: dict[int, int] = {}
         self._leaving: set[str] = set()
         self._upgrade = upgrade or {}
         #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
@@ -292,6 +294,18 @@ class Cluster:
     def allow_removal(self, name: str) -> None:
         """Record that the member on a host is about to leave, or to lose its data."""
         self.removable.setdefault(self.registered[name].member_id, self.sim.now)
+
+    def allow_repair(self, name: str) -> None:
+        """Record that the data of the member on a host was damaged."""
+        self.allow_removal(name)
+        commit_index = max(member.state.commit_index for member in self.main_members())
+        self.damaged_at_index[self.registered[name].member_id] = commit_index
+
+    def forbid_removal(self, name: str) -> None:
+        """Undo ``allow_repair`` for a member that has done without a replacement."""
+        member_id = self.registered[name].member_id
+        del self.removable[member_id]
+        del self.damaged_at_index[member_id]
 
     def wipe(self, name: str) -> None:
         """Cut a member's power, and erase its disk. With ``peers``, its next start replaces it."""

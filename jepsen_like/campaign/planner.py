@@ -530,6 +530,21 @@ def _leave_in_outage(draft: _Draft, at: int) -> list[Fault]:
     return [Fault(at, kind, min(_OUTAGE_MS, draft.total_ms - at), (other,)), Fault(at, "leave", 0, (leaver,))]
 
 
+def _damage_row(draft: _Draft, at: int) -> list[Fault]:
+    return [Fault(at, "bad-row", draft.total_ms - at, (draft.rng.choice(draft.members),))]
+
+
+def _damage_row_in_outage(draft: _Draft, at: int) -> list[Fault]:
+    """The outage starts first, so that its member lacks entries at the time of the damage."""
+    damaged, other = draft.rng.sample(draft.members, 2)
+    kind = draft.rng.choice(("kill", "isolate", "pause"))
+    damaged_at = at + (draft.total_ms - at) // 10
+    return [
+        Fault(at, kind, draft.total_ms - at, (other,)),
+        Fault(damaged_at, "bad-row", draft.total_ms - damaged_at, (damaged,)),
+    ]
+
+
 # -- the table ------------------------------------------------------------------------------------
 
 _DRAWN: Final = {
@@ -616,6 +631,11 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
         "two nodes leave": Row(members=3, faults=partial(_membership_change, "leave", 2)),
         "node is wiped": Row(members=3, faults=partial(_membership_change, "wipe", 1)),
         "node moves": Row(members=3, faults=partial(_membership_change, "replace", 1)),
+        "WAL is damaged": Row(members=3, faults=partial(_membership_change, "rot", 1)),
+        "WAL is truncated": Row(members=3, faults=partial(_membership_change, "cut-tail", 1)),
+        "row is damaged": Row(members=3, faults=_damage_row),
+        "row is damaged in an outage": Row(members=3, faults=_damage_row_in_outage),
+        "check is faulty": Row(members=3, faults=partial(_until_healing, "faulty-check")),
     },
     "peers runbook": dict.fromkeys(PEERS_RUNBOOKS, Row(members=VOTERS_MIN)),
     # Random faults may prevent the effect of the others, so some runs have none.

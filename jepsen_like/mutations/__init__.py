@@ -25,6 +25,7 @@ from . import (
     raft_reads,
     raft_stability,
     raft_votes,
+    repair,
     shared_limits,
     slowness,
     spread,
@@ -44,6 +45,7 @@ MUTATIONS: dict[str, Mutation] = {
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
         deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread, jobs,
+        repair,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

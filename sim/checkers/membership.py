@@ -72,6 +72,17 @@ class MembershipChecker:
             elif 2 * sum(self._last_up_at.get(voter, -inf) >= since for voter in voters) <= len(voters):
                 detail = f"{removal}, although no quorum of the others has run since the request"
                 self._fail("a departure keeps the quorum", leader, detail)
+            elif (index := self._cluster.damaged_at_index.get(member_id)) is not None:
+                working = [
+                    voter
+                    for voter in voters
+                    if voter in self._starts and self._starts[voter].state.persisted_index > index
+                ]
+                if 2 * len(working) <= len(voters):
+                    detail = (
+                        f"{removal}, although no quorum of the others has stored an entry since the damage"
+                    )
+                    self._fail("a repair keeps the quorum", leader, detail)
 
     def _fail(self, rule: str, host: str, detail: str) -> None:
         objects = (ObjectId.component(Component.MEMBERSHIP),)

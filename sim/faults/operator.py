@@ -23,7 +23,7 @@ from tercet.net.world import World
 
 from ..cluster import Cluster
 from ..world.world import SimWorld
-from .fault_atlas import FaultAtlas
+from .fault_atlas import FaultAtlas, SimFaultAtlas
 from .hosts import Hosts
 from .kind import Fault
 
@@ -62,6 +62,7 @@ class Job(NamedTuple):
     run: Callable[[Operator[Any, Any], RpcClient, Task], Awaitable[None]]
     reconfigures: bool = False  # changes the membership
     corrupts: bool = False  # damages a disk, and then replaces its member
+    needs_peers: bool = False
 
 
 class Task:
@@ -150,7 +151,7 @@ class Operator(Generic[HostsT, ClusterT]):
 
     def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
-        lacks_peers = job.run is Operator.leave and not self._with_peers
+        lacks_peers = job.needs_peers and not self._with_peers
         if lacks_peers or not set(targets) <= set(self.cluster.names):
             return None
         host = f"op{len(self._job_hosts) + 1}"
@@ -346,7 +347,7 @@ class Operator(Generic[HostsT, ClusterT]):
         await self._replace_with_empty_member(client, task.target)
 
     async def corrupt_wal(self, client: RpcClient, task: Task) -> None:
-        """Corrupt a stopped member's WAL, check that the member detects it, and re-add the member."""
+        """Corrupt a stopped member's WAL, check that the member detects it, and re-add it if needed."""
         self.atlas.quarantine(task.target)
         is_detected = await self.atlas.detects_corruption(task.target, task.fault.kind)
         if is_detected and task.fault.kind != "misread":  # after a misread, the stored data is intact
@@ -354,6 +355,17 @@ class Operator(Generic[HostsT, ClusterT]):
         else:
             self.atlas.release()
             self.sim.restart(task.target)
+
+    async def damage_row(self: SimOperator, client: RpcClient, task: Task) -> None:
+        """Damage the backend of a running member with ``peers``, and wait until it has repaired itself."""
+        assert isinstance(self.atlas, SimFaultAtlas)
+        if self.atlas.repairs_itself(task.target):
+            await self.atlas.damage_row(task.target, should_restart=lambda: task.ending)
+
+    async def fail_verifications(self: SimOperator, client: RpcClient, task: Task) -> None:
+        """Let all members with ``peers`` find damage that does not exist, until the fault ends."""
+        assert isinstance(self.atlas, SimFaultAtlas)
+        await self.atlas.fail_verifications(should_end=lambda: task.ending)
 
     async def lose_syncs(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Make a member's disk ignore fsyncs for a while, then cut the power and re-add the member."""

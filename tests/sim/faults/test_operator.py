@@ -35,7 +35,7 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     return result
 
 
-JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave"}  # which needs peers
+JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave", "bad-row", "faulty-check"}  # which need peers
 #: The tests below also run these jobs.
 JOBS_WITH_OWN_TESTS = {"auth", "compact", "grow", "move-leader", "replace"}
 
@@ -203,6 +203,10 @@ def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.Monk
         ("wipe", ("n1",), ["REMOVE", "ADD"]),
         ("replace", ("n2",), ["REMOVE", "ADD"]),
         ("leave", ("n1", "n2"), ["REMOVE", "ADD"]),
+        ("cut-tail", ("n2",), ["REMOVE", "ADD"]),
+        ("misread", ("n2",), ["REMOVE", "ADD"]),
+        ("bad-row", ("n2",), ["REMOVE", "ADD"]),
+        ("faulty-check", (), []),
     ],
 )
 def test_members_with_peers_make_the_change_by_themselves(

@@ -14,7 +14,15 @@ from tercet.sim.faults.catalog import KINDS, Trait
 
 from tests.support.sim.embedded import HOSTS, elected, serve
 
-FOR_CAMPAIGNS = {"client-retry", "harmful-calls", "expire-tokens", "revoke-permission", "leave"}
+FOR_CAMPAIGNS = {
+    "client-retry",
+    "harmful-calls",
+    "expire-tokens",
+    "revoke-permission",
+    "leave",
+    "bad-row",
+    "faulty-check",
+}
 ADMINISTRATIVE = {
     "auth", "compact", "cut-tail", "database-full", "defragment", "forgetful-disk", "grow", "misread",
     "old-sector", "overload", "replace", "rolling-restart", "rot", "slow-apply", "slow-reads",

@@ -24,9 +24,9 @@ EFFECTS: dict[str, tuple[str, int, tuple[Fault, ...]]] = {
     "disk-errors": ("disk.error", 1, ()),
     "misread": ("disk.misread", 1, ()),
     "wipe": ("disk.wiped", 1, ()),
-    "rot": ("disk.wiped", 1, ()),  # a member that detects corruption gets a new disk
-    "old-sector": ("disk.wiped", 1, ()),
-    "cut-tail": ("disk.wiped", 1, ()),
+    "rot": ("disk.corrupted", 1, ()),
+    "old-sector": ("disk.corrupted", 1, ()),
+    "cut-tail": ("disk.wiped", 1, ()),  # a member that cannot skip the damage gets a new disk
     "forgetful-disk": ("disk.wiped", 1, ()),
     "rolling-restart": ("start.counted", 6, ()),
 }
