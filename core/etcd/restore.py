@@ -34,6 +34,7 @@ from ..wire.proto import rpc_pb2 as rpc
 from .bbolt import DamagedDatabase
 from .schema import EtcdState
 from .snapshot import Import
+from .wal import member_add_payload
 
 Change: TypeAlias = tuple[str, bytes, "bytes | None"]
 
@@ -153,7 +154,7 @@ def _restore_auth(machine: Machine, state: EtcdState) -> None:
 def _member_add_entry(member: MemberView) -> bytes:
     """Return the data of the entry that adds a member."""
     header = encode_command(Command.MEMBER_ADD, 0, 0, b"")
-    change = conf_change(MemberCommand.ADD, member.message().SerializeToString(), header)
+    change = conf_change(MemberCommand.ADD, member_add_payload(member), header)
     return encode_conf_change(change)
 
 

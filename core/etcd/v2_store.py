@@ -1,7 +1,7 @@
 """Recover the v2 store from an etcd data directory: the last ``.snap`` file plus the log after it.
 
 etcd holds this store in memory and periodically writes it as JSON to ``snap/TERM-INDEX.snap``; later changes
-exist only in the log. The tree has the members under ``/0`` (handled elsewhere), the keys under ``/1``, and
+exist only in the log. The tree has the members under ``/0``, the keys under ``/1``, and
 users and roles under ``/2``.
 """
 
@@ -24,6 +24,7 @@ from ..v2.timestamps import format_timestamp, parse_timestamp
 from ..v2.tree import Tree
 from ..v2.values import Expiry, Node, Write
 from ..wire.proto import stored_pb2 as stored
+from .schema import StoredMember
 
 _KEYS: Final = "/1"
 _USERS: Final = "/2"
@@ -45,20 +46,70 @@ class _Store(msgspec.Struct):
     CurrentIndex: int
 
 
+class _RaftAttributes(msgspec.Struct):
+    peerURLs: tuple[str, ...] | None = None
+    isLearner: bool = False
+
+
+class SnapMembers(msgspec.Struct, frozen=True):
+    """The membership in a ``.snap`` file, after the entry with ``index`` and ``term``."""
+
+    index: int
+    term: int
+    members: list[StoredMember]  # as etcd lists them, without names and client URLs
+    learners: set[int]  # according to Raft's configuration
+    removed: set[int]
+
+
+def _decode_file(data: bytes) -> tuple[stored.SnapMetadata, _Store]:
+    try:
+        file = stored.SnapFile.FromString(data)
+        if google_crc32c.value(file.data) != file.crc:
+            raise Corruption("checksum mismatch in etcd's snapshot")
+        snapshot = stored.SnapData.FromString(file.data)
+        return snapshot.metadata, msgspec.json.decode(snapshot.data, type=_Store)
+    except (DecodeError, msgspec.MsgspecError) as problem:
+        raise Corruption(f"etcd's snapshot cannot be read: {problem}") from problem
+
+
+def read_members(data: bytes) -> SnapMembers:
+    """Read the membership in a ``.snap`` file.
+
+    Raises:
+        Corruption: the file is corrupt.
+    """
+    metadata, etcd_store = _decode_file(data)
+    members = []
+    try:
+        for name, node in _children_at(etcd_store.Root, "0", "members").items():
+            encoded = _children_at(node)["raftAttributes"].Value
+            attributes = msgspec.json.decode(encoded, type=_RaftAttributes)
+            members.append(
+                StoredMember(id=int(name, 16), peer_urls=attributes.peerURLs, is_learner=attributes.isLearner)
+            )
+        removed = {int(name, 16) for name in _children_at(etcd_store.Root, "0", "removed_members")}
+    except (KeyError, ValueError) as problem:
+        raise Corruption(f"etcd's snapshot has an invalid member: {problem}") from problem
+    return SnapMembers(metadata.index, metadata.term, members, set(metadata.conf_state.learners), removed)
+
+
+def _children_at(node: _EncodedNode, *path: str) -> dict[str, _EncodedNode]:
+    """Return the children of the directory at ``path`` below ``node``. A missing directory has none."""
+    children = node.Children or {}
+    for name in path:
+        if name not in children:
+            return {}
+        children = children[name].Children or {}
+    return children
+
+
 def read_store(data: bytes) -> tuple[int, V2Store]:
     """Read a ``.snap`` file; return its last log index and the store.
 
     Raises:
         Corruption: the file is corrupt.
     """
-    try:
-        file = stored.SnapFile.FromString(data)
-        if google_crc32c.value(file.data) != file.crc:
-            raise Corruption("checksum mismatch in etcd's snapshot")
-        snapshot = stored.SnapData.FromString(file.data)
-        etcd_store = msgspec.json.decode(snapshot.data, type=_Store)
-    except (DecodeError, msgspec.MsgspecError) as problem:
-        raise Corruption(f"etcd's snapshot cannot be read: {problem}") from problem
+    metadata, etcd_store = _decode_file(data)
     store = V2Store()
     top_level = etcd_store.Root.Children or {}
     if "1" in top_level:  # keys lose their prefix "/1"
@@ -68,7 +119,7 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
     store.count(etcd_store.CurrentIndex)
     # etcd's event history is not converted, so a watch can start only after this index.
     store.known_from = etcd_store.CurrentIndex + 1
-    return snapshot.metadata.index, store
+    return metadata.index, store
 
 
 def _load_subtree(tree: Tree, top: _EncodedNode, prefix_length: int) -> None:

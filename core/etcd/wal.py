@@ -11,7 +11,7 @@ A request keeps its user, so the state machine authorizes it as etcd would have.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from struct import Struct as Layout
 
@@ -24,7 +24,7 @@ from ..auth.values import Identity
 from ..command import HEADER
 from ..errors import Corruption, Rejected
 from ..machine import Command, encode_command
-from ..members import MemberCommand, MemberView, conf_change
+from ..members import MemberCommand, MemberView, added_member, conf_change
 from ..raft.types import Entry, EntryKind, HardState, encode_conf_change
 from ..v2.store import V2Store
 from ..versions import minor_version
@@ -42,11 +42,11 @@ _STATE = 3
 _CRC = 4
 _SNAPSHOT = 5
 _NORMAL = 0
-_CONF_CHANGE = 1
-_ADD = 0
-_REMOVE = 1
-_UPDATE = 2
-_ADD_LEARNER = 3
+#: The type of an entry with a configuration change, and two types of such a change.
+CONF_CHANGE = 1
+REMOVE = 1
+UPDATE = 2
+_ANY_LEARNERS = (1 << 31) - 1
 
 _COMMANDS: dict[str, int] = {
     "put": Command.PUT,
@@ -66,7 +66,7 @@ _WITHOUT_EFFECT = (
 )  # fmt: skip
 
 
-class _ChangedMember(StoredMember, frozen=True, kw_only=True, omit_defaults=True):
+class ChangedMember(StoredMember, frozen=True, kw_only=True, omit_defaults=True):
     """The member in a configuration change."""
 
     promoted: bool = msgspec.field(name="isPromote", default=False)
@@ -196,41 +196,6 @@ def _apply_record_data(log: EtcdLog, record: stored.WalRecord) -> None:
             index += 1
 
 
-def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> list[MemberView]:
-    """Return the members at index ``applied``: from the log if it starts at index 1, otherwise ``known``.
-
-    ``known`` has the members in etcd's database. The log takes precedence, because a directory that etcdctl
-    3.4 restored still has the old cluster's members in its database.
-    """
-    if 1 not in log.entries:
-        return [_member_view(member) for member in known]
-    members: dict[int, MemberView] = {}
-    for index in range(1, applied + 1):
-        entry = log.entries.get(index)
-        if entry is None:
-            raise MigrationError(f"etcd's log lacks entry {index}")
-        if entry.type == _CONF_CHANGE:
-            _apply_member_change(members, stored.ConfChange.FromString(entry.data))
-    return [members[member_id] for member_id in sorted(members)]
-
-
-def _apply_member_change(members: dict[int, MemberView], change: stored.ConfChange) -> None:
-    """Remove, promote, update or add the member of a configuration change in ``members``."""
-    member_id = change.member_id
-    if change.type == _REMOVE:
-        members.pop(member_id, None)
-        return
-    changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
-    current = members.get(member_id)
-    if current is not None and changed_member.promoted:  # a promotion carries no other attributes
-        members[member_id] = msgspec.structs.replace(current, is_learner=False)
-    elif current is not None and change.type == _UPDATE:
-        peer_urls = _member_view(changed_member).peer_urls
-        members[member_id] = msgspec.structs.replace(current, peer_urls=peer_urls)
-    else:
-        members[member_id] = _member_view(changed_member)
-
-
 def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store | None:
     """Return the v2 store at index ``applied``, replaying the log onto the newest usable ``.snap`` file.
 
@@ -254,7 +219,7 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
             apply_v2(store, entry.data)
         else:
             # A removal changes two nodes: it deletes the member, and lists it as removed.
-            is_removal = stored.ConfChange.FromString(entry.data).type == _REMOVE
+            is_removal = stored.ConfChange.FromString(entry.data).type == REMOVE
             store.count(2 if is_removal else 1)
     store.unpublished.clear()
     return store
@@ -312,17 +277,21 @@ def padded_to(log: EtcdLog, index: int) -> EtcdLog:
 def is_new(log: EtcdLog, applied: int) -> bool:
     """Return whether all entries up to ``applied`` are configuration changes, as after a restore."""
     entries = (log.entries.get(index) for index in range(1, applied + 1))
-    return all(entry is not None and entry.type == _CONF_CHANGE for entry in entries)
+    return all(entry is not None and entry.type == CONF_CHANGE for entry in entries)
 
 
-def _member_view(member: StoredMember) -> MemberView:
+def member_view(member: StoredMember) -> MemberView:
+    """Convert a member from etcd's encoding."""
     peer_urls = tuple(member.peer_urls or ())
     client_urls = tuple(member.client_urls or ())
     return MemberView(member.id, member.name, peer_urls, client_urls, member.is_learner)
 
 
-def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
+def convert(log: EtcdLog, applied: int, rejected: Container[int] = ()) -> tuple[Entry, ...]:
     """Convert the entries after ``applied`` to Tercet entries.
+
+    Args:
+        rejected: the indexes of the configuration changes that etcd rejects. They become empty entries.
 
     Raises:
         MigrationError: an entry cannot be converted, or the entries do not continue the database.
@@ -332,7 +301,9 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
     index = applied + 1
     while index in log.entries:
         entry = log.entries[index]
-        if entry.type == _CONF_CHANGE:
+        if index in rejected:
+            entries.append(Entry(entry.term, index, b""))
+        elif entry.type == CONF_CHANGE:
             entries.append(_convert_conf_change(entry))
         else:
             entries.append(Entry(entry.term, index, _convert_command(entry) if entry.data else b""))
@@ -361,20 +332,25 @@ def _require_installed_snapshots(log: EtcdLog, applied: int) -> None:
 def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
     """Convert a configuration change. An update of peer URLs becomes a normal entry."""
     change = stored.ConfChange.FromString(entry.data)
-    if change.type == _REMOVE:
+    if change.type == REMOVE:
         command = MemberCommand.REMOVE
         payload = rpc.MemberRemoveRequest(ID=change.member_id)
         return _conf_change_entry(entry, command, payload.SerializeToString())
-    changed_member = msgspec.json.decode(change.context, type=_ChangedMember)
-    view = _member_view(changed_member)
-    if change.type == _UPDATE:
+    changed_member = msgspec.json.decode(change.context, type=ChangedMember)
+    view = member_view(changed_member)
+    if change.type == UPDATE:
         update = rpc.MemberUpdateRequest(ID=view.id, peerURLs=view.peer_urls)
         data = encode_command(Command.MEMBER_UPDATE, 0, 0, update.SerializeToString())
         return Entry(entry.term, entry.index, data)
     if changed_member.promoted:
         promotion = rpc.MemberPromoteRequest(ID=view.id)
         return _conf_change_entry(entry, MemberCommand.PROMOTE, promotion.SerializeToString())
-    return _conf_change_entry(entry, MemberCommand.ADD, view.message().SerializeToString())
+    return _conf_change_entry(entry, MemberCommand.ADD, member_add_payload(view))
+
+
+def member_add_payload(member: MemberView) -> bytes:
+    """Return the payload that adds a member which etcd has accepted under its own limit on learners."""
+    return added_member(member.message(), max_learners=_ANY_LEARNERS)
 
 
 def _conf_change_entry(entry: stored.RaftEntry, command: MemberCommand, payload: bytes) -> Entry:

@@ -17,6 +17,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import Final
 
+from tercet.core.etcd.membership import read_membership
 from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.snapshot import Import
 from tercet.core.etcd.wal import (
@@ -25,7 +26,6 @@ from tercet.core.etcd.wal import (
     convert,
     is_etcd_log,
     is_new,
-    members_at,
     padded_to,
     read_log,
     v2_store_at,
@@ -56,8 +56,8 @@ async def adopt_etcd_directory(
             (``etcdctl backup --with-v3`` omits entries).
 
     Raises:
-        MigrationError: etcd is still running, its log ends with entries that Tercet cannot apply, or it has
-            not finished installing a snapshot.
+        MigrationError: etcd is still running, its log ends with entries that Tercet cannot apply, it has
+            not finished installing a snapshot, or its files do not determine the members.
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """
@@ -141,9 +141,9 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
     term = log.term_at(index)
     if term is None:
         raise MigrationError(f"etcd's WAL does not contain entry {index}, the applied index of its database")
-    entries = convert(log, index)
-    members = members_at(log, index, state.members)
     member_dir = posixpath.join(data_dir, "member")
+    members, rejected = read_membership(log, state, _snap_files(world, member_dir))
+    entries = convert(log, index, rejected)
     backend = posixpath.join(member_dir, "backend")
     disk = world.disk
 
@@ -177,7 +177,7 @@ def _migrated_v2_store(
     world: World, member_dir: str, log: EtcdLog, source: Import, index: int
 ) -> V2Store | None:
     """Return the v2 store after the entry at ``index``. Warn and return None if it cannot be rebuilt."""
-    v2_store = v2_store_at(log, index, _v2_snapshot_files(world, posixpath.join(member_dir, "snap")))
+    v2_store = v2_store_at(log, index, _snap_files(world, member_dir))
     if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
         v2_store = source.v2_store() or v2_store
     if v2_store is None:
@@ -206,8 +206,9 @@ async def _create_wal(
         storage.close()
 
 
-def _v2_snapshot_files(world: World, directory: str) -> Iterator[bytes]:
-    """Yield etcd's v2 store snapshots, newest first."""
+def _snap_files(world: World, member_dir: str) -> Iterator[bytes]:
+    """Yield the content of each of etcd's ``.snap`` files, newest first."""
+    directory = posixpath.join(member_dir, "snap")
     for name in sorted(world.disk.list(directory), reverse=True):
         if name.endswith(".snap"):
             yield world.disk.read(posixpath.join(directory, name))

@@ -247,9 +247,15 @@ def test_wal_with_unsupported_pending_entries_is_rejected_untouched(tmp_path: Pa
         assert cluster.etcdctl("user", "list") == "joe\n"
 
 
-@pytest.mark.parametrize(("backup", "program"), [("etcdctl", "tercet"), ("tercetctl", "etcd")])
-def test_v2_backup_from_either_tool_starts_a_new_cluster(tmp_path: Path, backup: str, program: str) -> None:
-    old, new = (Cluster(tmp_path / name, flags=("--enable-v2",)) for name in ("old", "new"))
+@pytest.mark.parametrize(
+    ("backup", "program", "snapshot_count"),
+    [("etcdctl", "tercet", 1000), ("etcdctl", "tercet", 2), ("tercetctl", "etcd", 1000)],
+)
+def test_v2_backup_from_either_tool_starts_a_new_cluster(
+    tmp_path: Path, backup: str, program: str, snapshot_count: int
+) -> None:
+    old = Cluster(tmp_path / "old", flags=("--enable-v2", f"--snapshot-count={snapshot_count}"))
+    new = Cluster(tmp_path / "new", flags=("--enable-v2",))
     run_as(old, "etcd")
     run_as(new, program)
     with old:

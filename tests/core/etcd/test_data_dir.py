@@ -8,9 +8,10 @@ import google_crc32c
 import pytest
 
 from tercet.core.etcd.data_dir import LOG_NAME, TERM, log_file, restored_buckets, store_file, store_name
+from tercet.core.etcd.membership import read_membership
 from tercet.core.etcd.schema import EtcdState, StoredMember, encode_state
 from tercet.core.etcd.snapshot import Export, Import
-from tercet.core.etcd.wal import is_etcd_log, members_at, read_log
+from tercet.core.etcd.wal import is_etcd_log, read_log
 from tercet.core.members import MemberView
 from tercet.core.raft.types import HardState
 
@@ -38,7 +39,7 @@ def test_wal_adds_all_members_in_committed_entries(members: tuple[MemberView, ..
     assert (log.member_id, log.cluster_id) == (members[0].id, 77)
     assert log.hard_state == HardState(TERM, members[0].id, len(members))
     assert log.term_at(len(members)) == TERM
-    assert members_at(log, len(members), ()) == list(members)
+    assert read_membership(log, EtcdState(applied_index=len(members)), ()).members == list(members)
 
 
 def test_snap_file_holds_members_by_path() -> None:

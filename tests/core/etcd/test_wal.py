@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from tercet.core.errors import Corruption
 from tercet.core.etcd.data_dir import store_file
-from tercet.core.etcd.schema import StoredMember
+from tercet.core.etcd.membership import read_membership
+from tercet.core.etcd.schema import EtcdState, StoredMember
 from tercet.core.etcd.wal import (
     EtcdLog,
     MigrationError,
     convert,
     is_etcd_log,
-    members_at,
     read_log,
     v2_store_at,
 )
@@ -158,18 +158,6 @@ def test_torn_last_record_ends_the_log_but_a_hole_is_corruption() -> None:
         read_log([(name, data[:1024] + bytes(512) + data[1536:])])
 
 
-def test_members_come_from_log_if_it_starts_at_index_1() -> None:
-    removed = stored.ConfChange(type=1, member_id=7).SerializeToString()
-    writer = Writer()
-    writer.file(METADATA_RECORD, entry(1, 1, ADDED, 1), entry(2, 1, removed, 1))
-    log = read_log(writer.files)
-    known = [StoredMember(id=3, peer_urls=("http://b:1",), client_urls=None, is_learner=True)]
-    assert [(member.id, member.name) for member in members_at(log, 1, known)] == [(7, "a")]
-    assert members_at(log, 2, known) == []
-    later = EtcdLog(entries={8: stored.RaftEntry(index=8)}, snapshots={})
-    assert [(member.id, member.is_learner) for member in members_at(later, 8, known)] == [(3, True)]
-
-
 def conf_change(kind: int, member: StoredMember, *, promoted: bool = False) -> bytes:
     """Encode a configuration change as etcd does."""
     context = msgspec.json.decode(msgspec.json.encode(member)) | ({"isPromote": True} if promoted else {})
@@ -194,7 +182,9 @@ def test_unapplied_conf_changes_are_converted() -> None:
     for one in convert(log, 0):
         assert machine.apply(one).error is None
         seen.append([(m.id, m.peer_urls, m.is_learner) for m in machine.members.all()])
-        from_log = [(m.id, m.peer_urls, m.is_learner) for m in members_at(log, one.index, ())]
+        database = EtcdState(applied_index=one.index, members=[new])
+        members = read_membership(log, database, ()).members
+        from_log = [(m.id, m.peer_urls, m.is_learner) for m in members]
         assert from_log == seen[-1]
     first = (7, ("http://a:1",), False)
     assert seen == [
@@ -205,6 +195,68 @@ def test_unapplied_conf_changes_are_converted() -> None:
         [(8, ("http://c:1",), False)],
     ]
     assert [one.kind == EntryKind.CONF_CHANGE for one in convert(log, 0)] == [True, True, True, False, True]
+
+
+def at(host: str, member_id: int, *, is_learner: bool = False) -> StoredMember:
+    return StoredMember(id=member_id, peer_urls=(f"http://{host}:1",), is_learner=is_learner)
+
+
+def purged_log(*changes: bytes) -> EtcdLog:
+    """Return a log that follows ``SNAP_FILE``: an empty entry 2, and then the configuration changes."""
+    entries = {2: stored.RaftEntry(term=1, index=2)}
+    for index, change in enumerate(changes, 3):
+        entries[index] = stored.RaftEntry(type=1, term=1, index=index, data=change)
+    return EtcdLog(member_id=7, entries=entries, snapshots={1: 1})
+
+
+SNAP_FILE = store_file([MemberView(7, "a", ("http://a:1",))])
+STALE_DATABASE = EtcdState(applied_index=2, cluster_version="3.4.0", members=[at("old", 3), at("a", 7)])
+ADD_LEARNER = conf_change(3, at("b", 8, is_learner=True))
+
+
+def test_members_come_from_the_newest_snap_file_that_is_intact_and_in_the_wal() -> None:
+    unrecorded = store_file([MemberView(1, "x", ("http://x:1",)), MemberView(2, "y", ("http://y:1",))])
+    members, _ = read_membership(purged_log(), STALE_DATABASE, [SNAP_FILE[:-9], unrecorded, SNAP_FILE])
+    assert [member.id for member in members] == [7]
+
+
+@pytest.mark.parametrize("files", [[], [SNAP_FILE[:-9]]], ids=["missing", "truncated"])
+def test_purged_log_without_its_snap_file_is_rejected(files: list[bytes]) -> None:
+    with pytest.raises(MigrationError, match="cannot determine etcd's members: its WAL lacks entry 1"):
+        read_membership(purged_log(), STALE_DATABASE, files)
+
+
+def test_further_learner_needs_the_decision_in_the_database() -> None:
+    log = purged_log(ADD_LEARNER, conf_change(3, at("c", 9, is_learner=True)))
+
+    def imported_ids(applied: int, *in_database: StoredMember) -> list[int]:
+        database = EtcdState(applied_index=applied, cluster_version="3.5.0", members=in_database)
+        return [member.id for member in read_membership(log, database, [SNAP_FILE]).members]
+
+    assert imported_ids(4) == [7, 8]
+    assert imported_ids(4, at("c", 9, is_learner=True)) == [7, 8, 9]
+    with pytest.raises(MigrationError, match="entry 4 adds a further learner"):
+        imported_ids(3)
+
+
+def test_promotion_of_an_updated_learner_depends_on_the_release() -> None:
+    promotion = conf_change(0, StoredMember(id=8), promoted=True)
+    log = purged_log(ADD_LEARNER, conf_change(2, at("c", 8)), promotion)
+
+    def rejected(version: str) -> set[int]:
+        database = EtcdState(applied_index=2, cluster_version=version, members=[at("a", 7)])
+        return read_membership(log, database, [SNAP_FILE]).rejected
+
+    assert (rejected("3.4.0"), rejected("3.7.0")) == ({5}, set())
+    assert convert(log, 2, {5})[-1] == Entry(1, 5, b"")
+    with pytest.raises(MigrationError, match="entry 5 promotes learner 8"):
+        rejected("3.5.0")
+
+
+def test_removed_member_cannot_be_added_again() -> None:
+    removal = stored.ConfChange(type=1, member_id=8).SerializeToString()
+    log = purged_log(ADD_LEARNER, removal, ADD_LEARNER)
+    assert read_membership(log, STALE_DATABASE, [SNAP_FILE]).rejected == {5}
 
 
 def test_segment_with_wrong_initial_checksum_is_rejected() -> None:
