@@ -11,6 +11,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import google_crc32c
+from google.protobuf.internal import api_implementation
 from prometheus_client import ProcessCollector
 
 from ..common import portable
@@ -20,7 +22,7 @@ from ..config.member_config import MemberConfig
 from ..telemetry.log import LEVELS, LineWithException
 from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
-from ..world import World
+from ..world import Probe, World
 from .cgroup import has_free_memory
 from .disk import working_directory
 from .log_file import RealLogFile
@@ -89,7 +91,20 @@ def member_world(
         metrics.add_source(runtime_samples)
     if config.unsafe_no_fsync:
         world.probe.log("warn", "WAL fsync is disabled (--unsafe-no-fsync): a power cut may lose data")
+    _warn_about_pure_python(world.probe)
     return world
+
+
+def _warn_about_pure_python(probe: Probe) -> None:
+    """Warn if protobuf or CRC-32C lacks a binary wheel for this interpreter, and so runs in Python."""
+    implementations = {"protobuf": api_implementation.Type(), "google-crc32c": google_crc32c.implementation}
+    for package, implementation in implementations.items():
+        if implementation == "python":
+            probe.log(
+                "warn",
+                f"{package} runs in pure Python, so requests can take ten times the CPU time",
+                hint="use a Python version for which the package has a binary wheel",
+            )
 
 
 def _pass_to_logging(name: str, lines: str) -> None:

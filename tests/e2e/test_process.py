@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
 import urllib.request
 from pathlib import Path
 
@@ -37,6 +38,27 @@ def test_member_warns_about_a_library_that_runs_in_pure_python(
     with Cluster(tmp_path) as cluster:
         wait_until("the log record", lambda: "protobuf runs in pure Python" in cluster.members[0].log)
         assert "google-crc32c runs in pure Python" not in cluster.members[0].log
+
+
+@pytest.mark.costly
+def test_embedded_member_warns_about_a_library_that_runs_in_pure_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
+    program = textwrap.dedent("""
+        import tercet, trio
+
+        async def main():
+            async with tercet.member("n1", listen_peer_urls=[], listen_client_urls=[], timeout=60):
+                pass
+
+        trio.run(main)
+    """)
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("n1: protobuf runs in pure Python") == 1
 
 
 @pytest.mark.costly
