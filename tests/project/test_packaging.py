@@ -6,6 +6,7 @@ import configparser
 import os
 import re
 import shutil
+import ssl
 import subprocess
 import sys
 import time
@@ -22,9 +23,11 @@ from packaging.utils import canonicalize_name
 
 from tercet.net.config.command_line import parse
 from tercet.net.config.flag_table import FLAGS
+from tercet.net.real.launch import TERCET
 
-from tests.support.e2e.processes import Cluster
+from tests.support.e2e.processes import HOST, Cluster, environment
 from tests.support.e2e.systemd_units import run_backup, settings_of
+from tests.support.net.tls.certificates import Authority
 from tests.support.paths import ROOT
 from tests.support.plugins.software import missing_program
 from tests.support.project.sources import PACKAGES, project_files
@@ -207,6 +210,43 @@ def test_backup_service_makes_room_for_a_stopped_member_only_if_it_can(tmp_path:
             path.rename(disk / path.name.replace("2020", "2999"))
         assert not run_backup(endpoint, disk)
         assert [path.name for path in disk.glob("*Z.db")] == ["29990101T030000Z.db"]
+
+
+@pytest.mark.costly
+def test_backup_with_wrong_credentials_names_them_and_deletes_nothing(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    server = authority.sign("server", hosts=[HOST])
+    client = authority.sign("client")
+    other_authority = Authority(tmp_path, "other")
+    stranger = other_authority.sign("stranger")
+    flags = [
+        f"--cert-file={server.cert_file}", f"--key-file={server.key_file}",
+        f"--trusted-ca-file={authority.file}", "--client-cert-auth",
+    ]  # fmt: skip
+    context = ssl.create_default_context(cafile=authority.file)
+    context.load_cert_chain(client.cert_file, client.key_file)
+    (tmp_path / "disk").mkdir()
+    with (
+        disk_with_snapshots(tmp_path / "disk", 270) as disk,
+        Cluster(tmp_path / "members", flags=flags, tls=context) as cluster,
+    ):
+        (disk / "segment.wal").write_bytes(bytes(64 << 20))  # for a stopped member, three would be deleted
+        for ca_file, cert_file, key_file in [
+            (authority.file, client.cert_file, stranger.key_file),
+            (authority.file, client.cert_file, str(tmp_path / "missing.key")),
+            (authority.file, stranger.cert_file, stranger.key_file),
+            (other_authority.file, client.cert_file, client.key_file),
+        ]:
+            variables = {
+                "ETCDCTL_ENDPOINTS": f"https://{cluster.endpoints}", "ETCDCTL_COMMAND_TIMEOUT": "1s",
+                "ETCDCTL_CACERT": ca_file, "ETCDCTL_CERT": cert_file, "ETCDCTL_KEY": key_file,
+            }  # fmt: skip
+            done = subprocess.run(
+                [*TERCET, "backup", disk], env=environment() | variables, capture_output=True, text=True
+            )
+            assert done.returncode == 1
+            assert f"ETCDCTL_KEY={key_file}" in done.stderr.splitlines()[-1]
+            assert len(list(disk.glob("*Z.db"))) == 4
 
 
 @pytest.mark.parametrize("name", FILES)

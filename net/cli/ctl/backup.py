@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
+import ssl
 import subprocess
 from collections.abc import Sequence
 from contextlib import closing
@@ -19,8 +21,14 @@ import click
 from ...common.address import read_url
 from ...common.portable import limit_own_file_size, require_unix
 from ...common.python_command import python_command
+from ...config.goflags.parser import Parsed
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 from ...tls.settings import ClientTls
+from .blocking_client import dial_http1
+from .context import Context
+from .definitions.etcdctl import ETCDCTL
+from .errors import Failure
+from .settings import Settings
 from .tls import tls_context
 
 _TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
@@ -36,6 +44,7 @@ _MEMBER_BYTES_MIN: Final = 32 << 20
 #: The snapshot of a small database consists mostly of partly filled pages.
 _SNAPSHOT_OVERHEAD_BYTES: Final = 1 << 20
 _METRICS_SECONDS: Final = 30.0  # Fixed: the backup continues without the metrics.
+_RESPONSE_SECONDS: Final = 30.0  # Fixed: a member on the same host that is silent for this long is hung.
 _METRICS_BYTES_MAX: Final = 16 << 20
 
 
@@ -53,9 +62,15 @@ def backup(directory: Path) -> None:
         interrupted.unlink()
     query = subprocess.run([*_TERCETCTL, "endpoint", "status", "-w", "json"], stdout=subprocess.PIPE)
     if query.returncode:
+        settings = _connection_settings()
+        if any(_responds(settings, endpoint) for endpoint in settings.endpoints):
+            raise click.ClickException(
+                "no snapshot was saved or deleted: the member is running, but the request for its size "
+                f"failed; check the error above, ETCDCTL_ENDPOINTS and the credentials ({_tls_variables()})"
+            )
         if _may_contain_member(directory):
             _make_room(directory, [_LOG_BYTES])  # a full disk may be what keeps the member from starting
-        raise click.ClickException("no snapshot was saved, because the member did not report its size")
+        raise click.ClickException("no snapshot was saved, because the member does not respond")
     report = json.loads(query.stdout)[0]
     status = report["Status"]
     used_bytes = status["dbSizeInUse"]
@@ -78,6 +93,39 @@ def backup(directory: Path) -> None:
     excess_count = max(0, len(list(directory.glob(_NAME_PATTERN))) - _SNAPSHOTS_MAX)
     for snapshot in _older_snapshots(directory)[:excess_count]:
         snapshot.unlink()
+
+
+def _connection_settings() -> Settings:
+    """Return tercetctl's settings, without a login. Raises ``click.ClickException`` if they are invalid."""
+    # A user without a password would cause another prompt.
+    variables = {name: value for name, value in os.environ.items() if name != "ETCDCTL_USER"}
+    try:
+        return Context(ETCDCTL, (ETCDCTL.root,), Parsed({}, arguments=[]), variables).settings()
+    except Failure as failure:
+        raise click.ClickException(
+            f"no snapshot was saved or deleted: {failure.text} ({_tls_variables()})"
+        ) from None
+
+
+def _tls_variables() -> str:
+    names = ("ETCDCTL_KEY", "ETCDCTL_CERT", "ETCDCTL_CACERT")
+    return ", ".join(f"{name}={shlex.quote(os.environ.get(name, ''))}" for name in names)
+
+
+def _responds(settings: Settings, endpoint: str) -> bool:
+    """Return whether a server reacts to a request, even if it only rejects the connection's TLS."""
+    try:
+        with dial_http1(settings, endpoint, _RESPONSE_SECONDS) as connection:
+            connection.settimeout(_RESPONSE_SECONDS)
+            connection.sendall(b"GET /version HTTP/1.0\r\n\r\n")
+            connection.recv(1)
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
+        return True
+    except OSError:
+        return False
+    except ValueError as error:
+        raise click.ClickException(f"no snapshot was saved or deleted: ETCDCTL_ENDPOINTS: {error}") from None
+    return True
 
 
 def _current_name() -> str:
