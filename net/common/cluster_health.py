@@ -3,9 +3,10 @@
 ``tercet top``, ``tercet cluster``, the console and the metrics behind the alerts all show its result, and
 ``sim.faults.health_drill`` compares that result with the truth.
 
-A voter *counts* if it responds, is fit, keeps up with the current leader, and is connected to all
-other voters that count. The cluster tolerates as many failures as it has such voters beyond a quorum. The
-last condition matters when the leader is among the failures, because the others must then elect a new one.
+A voter *counts* if it responds, is fit, keeps up with the current leader, is not damaged, and is connected
+to all other voters that count. The cluster tolerates as many failures as it has such voters beyond a quorum.
+The last condition matters when the leader is among the failures, because the others must then elect a new
+one. A damaged voter still completes a quorum, but it cannot restart, and stops if it reads a damaged row.
 
 Learners never count. Members change one voter at a time, so there is no joint configuration to consider.
 """
@@ -22,6 +23,8 @@ from .quorum_advice import LOST_QUORUM_ADVICE
 
 #: The problem of a member that lacks entries, or has not applied them, for too long.
 BEHIND = "does not keep up with the log"
+#: The problem of a member that works, but has found damage in its backend.
+DAMAGED = "has a damaged database"
 GATHER_SECONDS = 8.0  # Fixed: the longest that a member waits for the reports of its peers.
 
 
@@ -55,8 +58,9 @@ class Health:
         summary: A text for people. It names each voter with a problem, if the cluster has a leader.
         leader: The ID of the leader that a quorum follows; 0 if there is none.
         problems: For each voter's ID, why it does not count, such as "does not respond"; "" if it counts.
-        warnings: A sentence for each member whose TLS files are unusable, expire soon or have expired. They
-            also end the summary, but do not affect the state.
+        warnings: A text for each member that needs attention: for its TLS files, a repair that waits, damaged
+            data that it has kept, or an overdue scrub. They also end the summary, but do not affect the
+            state.
     """
 
     state: State
@@ -161,6 +165,9 @@ class _Assessment:
         leader_report = self._reports.get(leader, MemberReport())
         problems = {voter: self._problem(voter, in_contact, leader_report) for voter in self._voters}
         keeping_up = sum(not problem for problem in problems.values())
+        for voter, report in self._reports.items():
+            if report.is_damaged and not problems[voter]:
+                problems[voter] = DAMAGED
         self._exclude_disconnected(problems)
         if self._newest.alarms:
             alarms = " and ".join(sorted(set(self._newest.alarms)))
@@ -192,7 +199,8 @@ class _Assessment:
             state = State.HEALTHY if counted == len(self._voters) else State.DEGRADED
             # A voter that reaches only the leader does not count, but still completes the quorum.
             tolerated = max(0, counted - self._quorum)
-            headline = _describe_tolerance(len(self._voters), counted, tolerated)
+            damaged = sum(problem == DAMAGED for problem in problems.values())
+            headline = _describe_tolerance(len(self._voters), counted, damaged, tolerated)
         sentences = [f"{self._name(voter)} {problem}." for voter, problem in problems.items() if problem]
         # A report without voters comes from etcd, which does not report its connections either.
         if tolerated > 0 and not all(report.voters for report in self._reports.values()):
@@ -296,11 +304,15 @@ class _Assessment:
         return f"{', '.join(others)} and {last}" if others else last
 
 
-def _describe_tolerance(voters: int, counted: int, tolerated: int) -> str:
+def _describe_tolerance(voters: int, counted: int, damaged: int, tolerated: int) -> str:
     """Return the first sentence of the summary of a cluster that accepts writes."""
     failures = "failure" if tolerated == 1 else "failures"
     if counted < voters:
         outlook = f"tolerates {tolerated} more {failures}" if tolerated else "the next failure loses quorum"
+        if damaged:
+            if not tolerated:
+                outlook = "the next failure may lose quorum"
+            return f"Degraded: {counted + damaged} of {voters} voters up, {damaged} damaged; {outlook}."
         return f"Degraded: {counted} of {voters} voters up; {outlook}."
     if voters == 1:
         return "Single-member cluster: data is not replicated."

@@ -22,6 +22,7 @@ class Integrity:
 
     def __init__(self, world: World) -> None:
         self._probe = world.probe
+        self._clock = world.clock
         #: The first damage that this process has found in its backend, or "".
         self.damage = ""
         #: Set with ``damage``.
@@ -30,8 +31,12 @@ class Integrity:
         self.obstacle = ""
         #: The path of damaged data that was moved aside and that a person has yet to remove, or "".
         self.kept_copy = ""
-        #: The Unix time at which the last scrub has passed. The verification at the start counts as one.
-        self.scrubbed_at = world.clock.wall()
+        #: The monotonic time at which the last scrub has passed. The verification at the start counts as one.
+        self.scrubbed_at = world.clock.monotonic()
+
+    def scrub_timestamp(self) -> float:
+        """Return ``scrubbed_at`` as a Unix time. A step of the wall clock does not change the scrub's age."""
+        return self._clock.wall() - (self._clock.monotonic() - self.scrubbed_at)
 
     def report(self, error: Damaged) -> None:
         """Record damage to the backend. ``net.membership.lifecycle.repair`` acts on it."""

@@ -25,5 +25,5 @@ class MemberParts:
     database_size: Callable[[], tuple[int, int]]
     #: Writes the buffered responses of all client connections.
     flush: Callable[[], None]
-    #: Returns ``MemberReport.warning``.
+    #: Returns the part of ``MemberReport.warning`` that concerns the TLS files.
     warning: Callable[[], str]

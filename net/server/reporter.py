@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -16,6 +17,7 @@ from ..config.member_config import MemberConfig
 from ..replica.fitness import Problem
 from ..replica.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
 from ..storage.quota import DEFAULT_QUOTA_BYTES
+from ..storage.scrub import is_overdue, scrub_interval
 from ..telemetry.metrics import Histogram, histogram_of
 from ..world import World
 from .parts import MemberParts
@@ -80,7 +82,8 @@ class Reporter:
             alarms=[self._describe(alarm) for alarm in replica.alarms],
             peers=[peer for peer in replica.peer_ids() if replica.connected_since(peer) is not None],
             problem=problem or "",
-            warning=self._parts.warning(),
+            warning=self._warning(),
+            is_damaged=bool(replica.integrity.damage),
             is_cluster_full=replica.is_leader and fitness.is_cluster_full,
             silent=fitness.pace.silent(replica.state),
             lagging=fitness.pace.lagging(replica.state),
@@ -91,6 +94,30 @@ class Reporter:
             internals=self._internals(query.connections_to) if query.with_internals else None,
             load=msgspec.json.encode(self._load()) if query.with_load else b"",
         )
+
+    def _warning(self) -> str:
+        """Return the member's warnings as one text that follows its name, without the last period."""
+        integrity = self._replica.integrity
+        warnings = [self._parts.warning()]
+        if integrity.obstacle:
+            warnings.append(
+                f"waits for its repair: {integrity.obstacle}. "
+                'If that lasts, follow the runbook "Recover from a damaged backend"'
+            )
+        # After further damage, the runbook above comes first. A learner's repair has not finished yet.
+        if integrity.kept_copy and not integrity.damage and not self._replica.is_learner:
+            warnings.append(
+                f"keeps damaged data in {integrity.kept_copy}, which prevents another repair: "
+                'follow the runbook "Remove a kept copy"'
+            )
+        interval_seconds = scrub_interval(self._config.corrupt_check_time)
+        if is_overdue(integrity, interval_seconds, self._world.clock.monotonic()):
+            since = datetime.fromtimestamp(integrity.scrub_timestamp(), UTC)
+            warnings.append(
+                f"has not completed a scrub since {since:%Y-%m-%d at %H:%M} UTC: "
+                'follow the runbook "Find out why a scrub is overdue"'
+            )
+        return ". This member also ".join(filter(None, warnings))
 
     def _describe(self, alarm: Alarm) -> str:
         member = self._replica.machine.members.get(alarm.member)

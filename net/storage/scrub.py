@@ -31,6 +31,9 @@ _PAUSE_SECONDS: Final = 0.005
 #: How long a scrub vouches for this member's copy in a repair.
 #: Fixed: it starts when the scrub ends, and exceeds the delay with which Kubernetes restarts a container.
 _VALID_SECONDS: Final = 600.0
+#: A scrub is overdue after two intervals and this time, as in the alert TercetScrubOverdue.
+#: Fixed: a scrub of the largest database takes minutes.
+OVERDUE_MARGIN_SECONDS: Final = 3600.0
 #: One step of the comparison with the disk.
 _COMPARED_BYTES: Final = 512 << 10
 
@@ -38,6 +41,13 @@ _COMPARED_BYTES: Final = 512 << 10
 def scrub_interval(corrupt_check_time: float | None) -> float:
     """Return the seconds between two scrubs for a value of ``MemberConfig``; 0 if there are none."""
     return INTERVAL_SECONDS if corrupt_check_time is None else corrupt_check_time
+
+
+def is_overdue(integrity: Integrity, interval_seconds: float, now: float) -> bool:
+    """Return whether scrubs fail or hang, at the monotonic time ``now``. A damaged member runs none."""
+    if not interval_seconds or integrity.damage:
+        return False
+    return now - integrity.scrubbed_at > 2 * interval_seconds + OVERDUE_MARGIN_SECONDS
 
 
 class Scrub:
@@ -112,7 +122,7 @@ class Scrub:
         except OSError as error:
             self._world.probe.log("warn", "failed to scrub the database", error=str(error))
             return False
-        self._integrity.scrubbed_at = clock.wall()
+        self._integrity.scrubbed_at = clock.monotonic()
         self._verified_at.update(dict.fromkeys(requesters, clock.monotonic()))
         self._requesters -= requesters
         return True

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,7 @@ from tests.support.e2e.console_page import (
     stored,
     visit,
 )
+from tests.support.e2e.damage import cluster_with_peers, damage, damage_and_repair
 from tests.support.e2e.processes import Cluster, Member, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.plugins.tiers import nightly_except
@@ -218,3 +220,23 @@ def test_no_indefinite_error_of_a_member_counts_as_a_failure(cluster: Cluster, p
     assert rpc_errors.TIMEOUT in unknown
     assert not any(map(is_definite, unknown))
     assert is_definite(rpc_errors.NO_LEADER) and is_definite(rpc_errors.PERMISSION_DENIED)
+
+
+def test_summary_warns_of_a_kept_copy_and_of_a_damaged_member(page: Browser, tmp_path: Path) -> None:
+    summary = "document.getElementById('summary')"
+    with cluster_with_peers(tmp_path, "--enable-ui") as cluster:
+        observer, _, member = cluster.members
+        visit(page, observer, "members")
+        expect(page, f"{summary}.className === 'summary good'")
+
+        damage_and_repair(cluster, member)
+        expect_text(page, "Healthy: 3 of 3")
+        expect_text(page, f"n3 keeps damaged data in {member.data_dir}/member.damaged")
+        expect(page, f"{summary}.className === 'summary warn'")
+
+        damage(member)
+        expect_text(page, "Degraded: 3 of 3 voters up, 1 damaged")
+        expect_text(page, "n3 waits for its repair: it was damaged before")
+        expect_text(page, "This voter does not count: it has a damaged database.")
+        health = wait_until("the member is still healthy", lambda: member.http("/health"))
+        assert health == {"health": "true", "reason": "DATABASE DAMAGED"}

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from tercet.core.wire.proto import rpc_pb2 as tercet_dot_core_dot_wire_dot_proto_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+tercet/core/wire/proto/cluster_health.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\x14\n\x12IncarnationRequest\"o\n\x13IncarnationResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bincarnation\x18\x02 \x01(\x0c\x12\x15\n\ris_leaderless\x18\x03 \x01(\x08\"&\n\x0eReportsRequest\x12\x14\n\x0cwith_details\x18\x01 \x01(\x08\"h\n\x0fReportsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x07reports\x18\x02 \x03(\x0b\x32\x16.tercetpb.MemberReport\"\xb5\x03\n\x0cMemberReport\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x12\x0e\n\x06\x61larms\x18\x06 \x03(\t\x12\r\n\x05peers\x18\x07 \x03(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x13\n\x0bincarnation\x18\r \x01(\x04\x12\x10\n\x08is_split\x18\x0e \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x0f \x01(\x04\x12\x14\n\x0c\x65tcd_version\x18\x10 \x01(\t\x12\x0f\n\x07warning\x18\x14 \x01(\t\x12(\n\x07\x64\x65tails\x18\x11 \x01(\x0b\x32\x17.tercetpb.MemberDetails\x12,\n\tinternals\x18\x12 \x01(\x0b\x32\x19.tercetpb.MemberInternals\x12\x0c\n\x04load\x18\x13 \x01(\x0c\x12\x17\n\x0fis_cluster_full\x18\t \x01(\x08\x12\x0e\n\x06silent\x18\n \x03(\x04\x12\x0f\n\x07lagging\x18\x0b \x03(\x04\x12\x19\n\x11is_commit_stalled\x18\x0c \x01(\x08\"e\n\rMemberDetails\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07\x64\x62_size\x18\x03 \x01(\x03\x12\x11\n\tdb_in_use\x18\x04 \x01(\x03\x12\r\n\x05quota\x18\x05 \x01(\x03\"n\n\x0fMemberInternals\x12\x14\n\x0cwall_time_ns\x18\x01 \x01(\x03\x12\x16\n\x0e\x61pply_versions\x18\x02 \x03(\x04\x12-\n\x0b\x63onnections\x18\x03 \x03(\x0b\x32\x18.tercetpb.PeerConnection\"5\n\x0ePeerConnection\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x10\n\x08since_ns\x18\x02 \x01(\x03\x32\x9f\x01\n\rClusterHealth\x12@\n\x07Reports\x12\x18.tercetpb.ReportsRequest\x1a\x19.tercetpb.ReportsResponse\"\x00\x12L\n\x0bIncarnation\x12\x1c.tercetpb.IncarnationRequest\x1a\x1d.tercetpb.IncarnationResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+tercet/core/wire/proto/cluster_health.proto\x12\x08tercetpb\x1a tercet/core/wire/proto/rpc.proto\"\x14\n\x12IncarnationRequest\"o\n\x13IncarnationResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bincarnation\x18\x02 \x01(\x0c\x12\x15\n\ris_leaderless\x18\x03 \x01(\x08\"&\n\x0eReportsRequest\x12\x14\n\x0cwith_details\x18\x01 \x01(\x08\"h\n\x0fReportsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x07reports\x18\x02 \x03(\x0b\x32\x16.tercetpb.MemberReport\"\xc9\x03\n\x0cMemberReport\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0e\n\x06voters\x18\x05 \x03(\x04\x12\x0e\n\x06\x61larms\x18\x06 \x03(\t\x12\r\n\x05peers\x18\x07 \x03(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x13\n\x0bincarnation\x18\r \x01(\x04\x12\x10\n\x08is_split\x18\x0e \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x0f \x01(\x04\x12\x14\n\x0c\x65tcd_version\x18\x10 \x01(\t\x12\x0f\n\x07warning\x18\x14 \x01(\t\x12\x12\n\nis_damaged\x18\x15 \x01(\x08\x12(\n\x07\x64\x65tails\x18\x11 \x01(\x0b\x32\x17.tercetpb.MemberDetails\x12,\n\tinternals\x18\x12 \x01(\x0b\x32\x19.tercetpb.MemberInternals\x12\x0c\n\x04load\x18\x13 \x01(\x0c\x12\x17\n\x0fis_cluster_full\x18\t \x01(\x08\x12\x0e\n\x06silent\x18\n \x03(\x04\x12\x0f\n\x07lagging\x18\x0b \x03(\x04\x12\x19\n\x11is_commit_stalled\x18\x0c \x01(\x08\"e\n\rMemberDetails\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07\x64\x62_size\x18\x03 \x01(\x03\x12\x11\n\tdb_in_use\x18\x04 \x01(\x03\x12\r\n\x05quota\x18\x05 \x01(\x03\"n\n\x0fMemberInternals\x12\x14\n\x0cwall_time_ns\x18\x01 \x01(\x03\x12\x16\n\x0e\x61pply_versions\x18\x02 \x03(\x04\x12-\n\x0b\x63onnections\x18\x03 \x03(\x0b\x32\x18.tercetpb.PeerConnection\"5\n\x0ePeerConnection\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x10\n\x08since_ns\x18\x02 \x01(\x03\x32\x9f\x01\n\rClusterHealth\x12@\n\x07Reports\x12\x18.tercetpb.ReportsRequest\x1a\x19.tercetpb.ReportsResponse\"\x00\x12L\n\x0bIncarnation\x12\x1c.tercetpb.IncarnationRequest\x1a\x1d.tercetpb.IncarnationResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,13 +41,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPORTSRESPONSE']._serialized_start=266
   _globals['_REPORTSRESPONSE']._serialized_end=370
   _globals['_MEMBERREPORT']._serialized_start=373
-  _globals['_MEMBERREPORT']._serialized_end=810
-  _globals['_MEMBERDETAILS']._serialized_start=812
-  _globals['_MEMBERDETAILS']._serialized_end=913
-  _globals['_MEMBERINTERNALS']._serialized_start=915
-  _globals['_MEMBERINTERNALS']._serialized_end=1025
-  _globals['_PEERCONNECTION']._serialized_start=1027
-  _globals['_PEERCONNECTION']._serialized_end=1080
-  _globals['_CLUSTERHEALTH']._serialized_start=1083
-  _globals['_CLUSTERHEALTH']._serialized_end=1242
+  _globals['_MEMBERREPORT']._serialized_end=830
+  _globals['_MEMBERDETAILS']._serialized_start=832
+  _globals['_MEMBERDETAILS']._serialized_end=933
+  _globals['_MEMBERINTERNALS']._serialized_start=935
+  _globals['_MEMBERINTERNALS']._serialized_end=1045
+  _globals['_PEERCONNECTION']._serialized_start=1047
+  _globals['_PEERCONNECTION']._serialized_end=1100
+  _globals['_CLUSTERHEALTH']._serialized_start=1103
+  _globals['_CLUSTERHEALTH']._serialized_end=1262
 # @@protoc_insertion_point(module_scope)

@@ -124,6 +124,7 @@ class MemberReport(_message.Message):
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     ETCD_VERSION_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    IS_DAMAGED_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     INTERNALS_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
@@ -147,6 +148,8 @@ class MemberReport(_message.Message):
     """the release that it reports to clients"""
     warning: _builtins.str
     """a coming fault, such as "has a certificate that expires on ..."; or empty"""
+    is_damaged: _builtins.bool
+    """it has found damage in its backend, but still votes and serves"""
     load: _builtins.bytes
     """histograms for the console, in JSON"""
     is_cluster_full: _builtins.bool
@@ -197,6 +200,7 @@ class MemberReport(_message.Message):
         commit_index: _builtins.int = ...,
         etcd_version: _builtins.str = ...,
         warning: _builtins.str = ...,
+        is_damaged: _builtins.bool = ...,
         details: Global___MemberDetails | None = ...,
         internals: Global___MemberInternals | None = ...,
         load: _builtins.bytes = ...,
@@ -207,7 +211,7 @@ class MemberReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "internals", b"internals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "commit_index", b"commit_index", "details", b"details", "etcd_version", b"etcd_version", "incarnation", b"incarnation", "internals", b"internals", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "is_split", b"is_split", "lagging", b"lagging", "leader", b"leader", "load", b"load", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "applied_index", b"applied_index", "commit_index", b"commit_index", "details", b"details", "etcd_version", b"etcd_version", "incarnation", b"incarnation", "internals", b"internals", "is_cluster_full", b"is_cluster_full", "is_commit_stalled", b"is_commit_stalled", "is_damaged", b"is_damaged", "is_split", b"is_split", "lagging", b"lagging", "leader", b"leader", "load", b"load", "member_id", b"member_id", "peers", b"peers", "problem", b"problem", "silent", b"silent", "term", b"term", "voters", b"voters", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

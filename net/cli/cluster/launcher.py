@@ -17,7 +17,7 @@ from google.protobuf.json_format import ParseDict
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
-from tercet.net.common.cluster_health import Health, State, assess
+from tercet.net.common.cluster_health import DAMAGED, Health, State, assess
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.membership.survivors import open_survivors
@@ -365,7 +365,8 @@ class Launcher:
         name = member.plan.name
         health = await self._settled_health()
         voters = [row for row in self._last_member_list if not row.get("isLearner")]
-        remaining = [row for row in voters if row.get("name") != name and not health.problems.get(row["id"])]
+        others = [row for row in voters if row.get("name") != name]
+        remaining = [row for row in others if health.problems.get(row["id"], "") in ("", DAMAGED)]
         if not health.leader or len(remaining) <= len(voters) // 2:
             raise LauncherError(
                 f"{name} cannot be replaced without a quorum of the others. {health.summary}\n"

@@ -46,7 +46,8 @@ class ClusterView(msgspec.Struct):
     term: int
     auth: bool  # whether auth is enabled
     tolerated_failures: int  # further failures tolerated; -1 if writes are unavailable
-    summary: str
+    summary: str  # without the warnings
+    warnings: Sequence[str]
     members: list[MemberView]
 
 
@@ -118,6 +119,7 @@ class Overview:
             term=term,
             auth=replica.machine.auth.enabled,
             tolerated_failures=health.tolerated_failures,
-            summary=health.summary,
+            summary=health.summary.removesuffix(" ".join(health.warnings)).rstrip(),
+            warnings=health.warnings,
             members=member_views,
         )

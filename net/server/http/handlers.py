@@ -248,8 +248,7 @@ class Handlers:
         if failure_reason:
             world.probe.log("warn", "health check failed", path="/health", reason=failure_reason)
             return plain_error(503, health_body(self.config, failure_reason, is_healthy=False))
-        warning = "" if "MACHINES" in exclude else self._health.warning()
-        body = health_body(self.config, warning, is_healthy=True)
+        body = health_body(self.config, self._health.warning(exclude), is_healthy=True)
         return Response(200, [TEXT], body.encode())
 
     async def _serve_checks(

@@ -10,7 +10,7 @@ and they still serve keys, so it must neither restart them nor remove them from 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -79,12 +79,16 @@ class HealthChecks:
             return ""
         return _describe("STATE MACHINE UNAVAILABLE", self._notices.unavailable_machines())
 
-    def warning(self) -> str:
-        """Describe the state machines that this member cannot read; "" if there is none.
+    def warning(self, exclude: Collection[str]) -> str:
+        """Describe the problems that do not fail ``health``; "" if there is none. See it for ``exclude``.
 
-        That is no failure while another voter serves them, as at the end of every deployment of a version.
+        A damaged member must stay in service, because the quorum may need it. An unreadable state machine is
+        no failure while another voter serves it, as at the end of every deployment of a version.
         """
-        return _describe("STATE MACHINE UNREADABLE", self._notices.unreadable_machines())
+        warnings = ["DATABASE DAMAGED"] if self._replica.integrity.damage else []
+        if "MACHINES" not in exclude:
+            warnings.append(_describe("STATE MACHINE UNREADABLE", self._notices.unreadable_machines()))
+        return "; ".join(filter(None, warnings))
 
     async def run(self, world: World, endpoint: str, name: str) -> str:
         """Run the check ``name`` of ``endpoint``, a key of ``CHECKS``. A closed gate fails only readyz."""

@@ -115,3 +115,20 @@ def test_warning_is_shown_for_a_learner_and_without_a_quorum() -> None:
     health = health_of(report(1), report(2), report(3), report(4, warning=warning))
     assert (health.state, health.warnings) == (State.HEALTHY, (f"n4 {warning}.",))
     assert health_of(report(1, leader=0, warning=warning)).summary.endswith(f"n1 {warning}.")
+
+
+@pytest.mark.parametrize(
+    ("size", "damaged", "tolerated", "headline"),
+    [
+        (1, 1, 0, "Degraded: 1 of 1 voters up, 1 damaged; the next failure may lose quorum."),
+        (3, 1, 0, "Degraded: 3 of 3 voters up, 1 damaged; the next failure may lose quorum."),
+        (3, 3, 0, "Degraded: 3 of 3 voters up, 3 damaged; the next failure may lose quorum."),
+        (5, 1, 1, "Degraded: 5 of 5 voters up, 1 damaged; tolerates 1 more failure."),
+    ],
+)
+def test_damaged_voter_completes_the_quorum_but_does_not_count(
+    size: int, damaged: int, tolerated: int, headline: str
+) -> None:
+    health = health_of(*(report(member, size, is_damaged=member <= damaged) for member in range(1, size + 1)))
+    assert (health.state, health.tolerated_failures) == (State.DEGRADED, tolerated)
+    assert health.summary.startswith(f"{headline} n1 has a damaged database.")

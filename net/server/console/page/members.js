@@ -155,7 +155,8 @@ async function saveSnapshot() {
 function severityOf(status) {
   if (status.tolerated_failures < 0) return "bad";
   const isAtRisk = status.tolerated_failures === 0 && status.members.length > 1;
-  return isAtRisk || status.members.some((member) => member.problem) ? "warn" : "good";
+  const needsAttention = status.warnings.length > 0 || status.members.some((member) => member.problem);
+  return isAtRisk || needsAttention ? "warn" : "good";
 }
 
 function summary(status, isStale) {
@@ -169,6 +170,7 @@ function summary(status, isStale) {
     "section",
     { class: `summary ${isStale ? "unknown" : severityOf(status)}`, id: "summary" },
     h("h1", {}, isStale ? "The cluster's current state is unknown." : status.summary),
+    !isStale && status.warnings.map((warning) => h("p", { class: "warning" }, warning)),
     h("p", {}, details, " · cluster ", h("span", { class: "mono" }, status.cluster)),
   );
 }
