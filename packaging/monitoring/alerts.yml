@@ -46,7 +46,8 @@ groups:
           description: >-
             Fault tolerance is reduced; check it with `tercet top`. If the process is running, check its log.
             Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member", or
-            "Recover from a lost quorum" if a majority is lost.
+            "Recover from a lost quorum" if a majority is lost. If its log reports damage, follow the runbook
+            "Recover from a damaged backend".
 
       - alert: TercetVoterDoesNotCount
         expr: max by (job, member) (tercet_cluster_voter_counts{job="tercet"}) == 0
@@ -55,7 +56,7 @@ groups:
         annotations:
           summary: "{{ $labels.member }} does not count toward the fault tolerance."
           description: >-
-            The voter is down, cut off from other voters, unfit, or does not keep up; `tercet top` shows which.
+            The voter is down, cut off from other voters, unfit, damaged, or does not keep up; `tercet top` shows which.
             Do not restart another member until it counts again.
 
       - alert: TercetAlarmRaised
@@ -67,6 +68,41 @@ groups:
             The cluster rejects writes. NOSPACE: the database has reached its quota; follow
             the runbook "Recover from a NOSPACE alarm". CORRUPT: members have diverged; follow "Recover from a
             CORRUPT alarm" in docs/operations.md.
+
+      - alert: TercetMemberDamaged
+        # A repair that needs no person ends this state sooner. A member that cannot start has no metrics.
+        expr: tercet_storage_damaged{job="tercet"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has a damaged database, and has not been replaced."
+          description: >-
+            It still votes, but it cannot start again with this data, so do not restart any member yet. `tercet top`
+            shows why its repair waits (runbook "Recover from a damaged backend").
+
+      - alert: TercetDamagedCopyKept
+        expr: tercet_storage_kept_copy{job="tercet"} == 1 unless tercet_storage_damaged{job="tercet"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} keeps damaged data in member.damaged."
+          description: >-
+            The member has found damage, and has joined again with new data. While the copy exists, further damage
+            waits for a person. Check the host's disk and memory (runbook "Remove a kept copy").
+
+      - alert: TercetScrubOverdue
+        # `tercet top` uses the same limit. A damaged member runs no more scrubs.
+        expr: >-
+          time() - tercet_scrub_last_success_timestamp_seconds{job="tercet"}
+          > 2 * (tercet_scrub_interval_seconds{job="tercet"} > 0) + 3600
+          unless tercet_storage_damaged{job="tercet"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has not completed a scrub for {{ $value | humanizeDuration }}."
+          description: >-
+            Damage to its database could stay hidden until its next start. Look for "failed to scrub the database"
+            in its log (runbook "Find out why a scrub is overdue").
 
       - alert: TercetStateMachineUnavailable
         expr: max by (job, machine) (tercet_machine_unavailable{job="tercet"}) == 1

@@ -15,7 +15,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -27,7 +27,10 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
+from tercet.net.replica.integrity import Integrity
+from tercet.net.storage.scrub import is_overdue
 
+from tests.support.e2e.damage import cluster_with_peers, damage, damage_and_repair
 from tests.support.e2e.mail_jobs import add_job_in_each_state
 from tests.support.e2e.mail_machine import MAIL_FLAGS
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
@@ -40,6 +43,7 @@ ROOT = Path(__file__).parent.parent.parent
 QUOTA_BYTES = 24 << 20
 SHIPPED = ROOT / "packaging" / "monitoring"
 ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
+STORAGE_ALERTS = {"TercetMemberDamaged", "TercetDamagedCopyKept", "TercetScrubOverdue"}
 FAILING = """import tercet
 from tercet.net.statemachine.rows import timers
 timers.TIMER_FAILURES_MAX = 1  # the retries would take minutes
@@ -80,6 +84,11 @@ class Prometheus:
                  f"--collector.textfile.directory={self.backups}", f"--web.listen-address={exporter}"],
                 stdout=log, stderr=log,
             )  # fmt: skip
+
+    def close(self) -> None:
+        for process in (self.process, self.exporter):
+            process.terminate()
+            process.wait()
 
     def query(self, expression: str) -> list[Any]:
         query_string = urllib.parse.urlencode({"query": expression})
@@ -144,14 +153,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, stuck: Path) -> Iterator[C
 
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> Iterator[Prometheus]:
-    found = Prometheus(tmp_path_factory.mktemp("prometheus") / "server", cluster)
-    try:
+    with closing(Prometheus(tmp_path_factory.mktemp("prometheus") / "server", cluster)) as found:
         wait_until("three members are scraped", lambda: len(found.query('up{job="tercet"} == 1')) == 3)
         yield found
-    finally:
-        for process in (found.process, found.exporter):
-            process.terminate()
-            process.wait()
 
 
 def make_leader(cluster: Cluster, index: int) -> None:
@@ -288,4 +292,51 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     subprocess.run([*recover, cluster.members[2].data_dir], check=True)
     cluster.members[2].start()
     expect("TercetClusterSplit")
-    assert sorted(seen) == sorted(ALERTS)
+    assert sorted([*seen, *STORAGE_ALERTS]) == sorted(ALERTS)
+
+
+def test_storage_alerts_follow_damage_and_its_repair(tmp_path: Path) -> None:
+    with cluster_with_peers(tmp_path / "members") as cluster:
+        member = cluster.members[2]
+        with closing(Prometheus(tmp_path / "prometheus", cluster)) as prometheus:
+
+            def expect(*alerts: str) -> None:
+                wait_until(f"only {alerts} fire", lambda: prometheus.firing() & STORAGE_ALERTS == set(alerts))
+
+            wait_until(
+                "three members are scraped", lambda: len(prometheus.query("tercet_storage_damaged")) == 3
+            )
+            expect()
+            damage_and_repair(cluster, member)
+            expect("TercetDamagedCopyKept")
+            damage(member)
+            expect("TercetMemberDamaged")
+
+
+@pytest.mark.parametrize(("interval", "is_damaged"), [(3600, False), (60, False), (0, False), (3600, True)])
+def test_scrub_alert_agrees_with_the_health(tmp_path: Path, interval: int, is_damaged: bool) -> None:
+    """promtool evaluates the rule over hours, for a member whose last scrub has passed at time 0."""
+    integrity = Integrity(real_world("n1"))
+    integrity.scrubbed_at = 0
+    integrity.damage = "a bad row" if is_damaged else ""
+    metrics = {
+        "tercet_scrub_last_success_timestamp_seconds": 0,
+        "tercet_scrub_interval_seconds": interval,
+        "tercet_storage_damaged": int(is_damaged),
+    }
+    series = [
+        {"series": f'{name}{{job="tercet"}}', "values": f"{value}x300"} for name, value in metrics.items()
+    ]
+    checks = [
+        {
+            "expr": 'count(ALERTS{alertname="TercetScrubOverdue"}) or vector(0)',
+            "eval_time": f"{minutes}m",
+            "exp_samples": [{"labels": "{}", "value": int(is_overdue(integrity, interval, minutes * 60))}],
+        }
+        for minutes in (1, 62, 63, 180, 181, 299)
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    path = tmp_path / "test.yml"
+    path.write_text(json.dumps({"rule_files": [str(SHIPPED / "alerts.yml")], "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
