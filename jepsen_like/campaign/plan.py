@@ -268,7 +268,9 @@ def _simulate(
     """Run a plan in the simulator, with its planted bug and its lasting fault if it has them."""
     knobs = plan.knobs
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
-    if plan.mixed_settings:
+    # A member with a separate WAL directory does not repair itself, so these faults would test nothing.
+    needs_repair = any(fault.kind in ("bad-row", "faulty-check") for fault in plan.faults)
+    if plan.mixed_settings and not needs_repair:
         options |= generate_layout(plan.seed)
     conditions = plan.conditions
     if conditions is not None:

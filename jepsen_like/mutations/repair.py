@@ -50,6 +50,7 @@ MUTATIONS = (
         "damage in one of the last records of a WAL",
         _skip_keeps_earlier_records,
         world="simulated",
+        stays_hypothetical="A flipped bit rarely hits the last records, which the restart checker aims at.",
     ),
     Mutation(
         "repair-moves-first",

@@ -181,6 +181,7 @@ class SimFaultAtlas(FaultAtlas):
         """
         names = self._cluster.names
         disks = [self._sim.host(name).disk for name in names]
+        await self._wait_for_scrub_of_leader(should_end)
         with self._expecting_exits(*names):
             for disk in disks:
                 disk.fails_verification = True
@@ -191,6 +192,17 @@ class SimFaultAtlas(FaultAtlas):
                 disk.fails_verification = False
         for name in names:
             self._cluster.start_one(name)
+
+    async def _wait_for_scrub_of_leader(self, should_end: Callable[[], bool]) -> None:
+        """Return just after the leader has passed a scrub, so that a follower is the next to run one."""
+        scrubbed_at: dict[str, float] = {}
+        while not should_end():
+            leader = self._cluster.leader()
+            if leader in self._cluster.replicas:
+                latest = self._cluster.replicas[leader].integrity.scrubbed_at
+                if scrubbed_at.setdefault(leader, latest) != latest:
+                    return
+            await self._sim.sleep(_POLL_SECONDS)
 
     @contextmanager
     def _expecting_exits(self, *names: str) -> Iterator[None]:
