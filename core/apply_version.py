@@ -37,7 +37,7 @@ ENUM_NAMES: Final = 7
 WORKER_FAILURES: Final = 8
 #: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
 #: version keeps it from opening the backend. Entries do the same as before.
-CHECKSUM_SUM: Final = 8
+CHECKSUM_SUM: Final = 9
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
 SUPPORTED: Final = range(INITIAL, CHECKSUM_SUM + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when

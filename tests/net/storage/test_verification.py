@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, encode_activation
+from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, WORKER_FAILURES, encode_activation
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.command import Command, encode_command
 from tercet.core.errors import Corruption, Damaged
@@ -207,8 +207,11 @@ async def test_sum_stays_correct_through_commits_a_defragmentation_and_a_tool(tm
         assert backend._environment.row_count() == len(stored) + 1
 
 
-@pytest.mark.parametrize("version", [CHECKSUM_SUM - 1, CHECKSUM_SUM])
-async def test_sum_is_stored_only_once_older_builds_reject_the_backend(tmp_path: Path, version: int) -> None:
+@pytest.mark.parametrize(("version", "has_sum"), [(WORKER_FAILURES, False), (CHECKSUM_SUM, True)])
+async def test_sum_is_stored_only_once_older_builds_reject_the_backend(
+    tmp_path: Path, version: int, has_sum: bool
+) -> None:
+    """Some builds support ``WORKER_FAILURES``, but do not update the sum."""
     storage, _ = await Storage.open(world(), str(tmp_path), ME, segment_bytes=4096)
     with (
         closing(storage),
@@ -222,7 +225,7 @@ async def test_sum_is_stored_only_once_older_builds_reject_the_backend(tmp_path:
         with closing(committer.backend.view()) as view:
             hidden_rows = committer.backend._environment.row_count() - len(list(view.rows()))
         assert committer.backend.get("apply_version", b"active") == b"%d" % version
-        assert hidden_rows == (version >= CHECKSUM_SUM)
+        assert hidden_rows == has_sum
 
 
 def test_wrong_number_of_rows_is_detected(tmp_path: Path) -> None:
