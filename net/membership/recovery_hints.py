@@ -33,6 +33,10 @@ Command = Callable[..., str]
 
 _NOT_A_DIRECTORY: Final = "--data-dir={path} must be a directory, but a file is in the way."
 _NEEDS_QUORUM: Final = f"These steps need a quorum of the other members; {LOST_QUORUM_ADVICE}."
+_RECOVER_FIRST: Final = (
+    "{name} has all the data but no quorum. Stop it, run 'tercetutl recover' on its data directory, and "
+    "start it again. Then replace this member:"
+)
 _MAY_BE_ONLY_COPY: Final = (
     "Keep this data: if another member's disk was rolled back, it may be the only copy of acknowledged "
     "writes. To continue from it, and lose the others' later writes, stop all members, run 'tercetutl "
@@ -120,7 +124,13 @@ def _corruption_steps(disk: Disk, config: MemberConfig, launch: _Launch) -> str:
     if config.peers and (_voters(other_members) if members else len(config.peers) > 1):
         paths = filter(None, (posixpath.join(config.data_dir, "member"), config.wal_dir))
         moves = "".join(f"  {_move_aside(disk, path)}\n" for path in paths)
-        return f"Move the data aside and start again, which replaces the member:\n{moves}{_NEEDS_QUORUM}"
+        steps = f"Move the data aside and start again, which replaces the member:\n{moves}"
+        voter_names = [member.name for member in _voters(members)] if members else list(config.peers)
+        # Of two voters, the remaining one cannot commit the removal of this member.
+        if len(voter_names) == 2 and config.name in voter_names:
+            voter_names.remove(config.name)
+            return f"{_RECOVER_FIRST.format(name=voter_names[0])}\n{steps.rstrip()}"
+        return f"{steps}{_NEEDS_QUORUM}"
     # The database does not list the members, so only the flags show that there are others.
     if not members and len(config.initial_cluster) > 1:
         return (
@@ -160,10 +170,7 @@ def _replacement_steps(
     if is_quorum_lost:
         # The recovery removes all other members, including learners and this one.
         steps = _replace_commands(disk, config, local, voters, launch, remove=False)
-        return (
-            f"{voters[0].name} has all the data but no quorum. Stop it, run 'tercetutl recover' on its data "
-            f"directory, and start it again. Then replace this member:\n{steps}"
-        )
+        return f"{_RECOVER_FIRST.format(name=voters[0].name)}\n{steps}"
     steps = _replace_commands(disk, config, local, others, launch, remove=True)
     return f"The other members have all the data. Replace this member:\n{steps}\n{_NEEDS_QUORUM}"
 

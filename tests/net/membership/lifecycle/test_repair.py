@@ -205,6 +205,21 @@ async def test_start_does_not_guess(site: Deployment, situation: str, reason: st
 
 
 @simulated
+async def test_advice_for_one_of_two_voters_begins_with_a_recovery(site: Deployment) -> None:
+    leader, node = await found(site, "ab")
+    await restart_damaged(site, node, "last record")
+    await site.until(lambda: node.has_exited)
+    assert f"{leader.name} has all the data but no quorum" in str(node.error)
+
+    await site.stop(leader)
+    await site.world.host(leader.host).run("tercetutl recover /data/state")
+    await site.start(leader)
+    await site.world.host(node.host).run(os.rename, "state/member", "state/member.damaged")
+    await site.start(node)
+    await site.converge_without_loss()
+
+
+@simulated
 async def test_start_forgets_the_voter_of_data_that_an_older_build_has_recovered(site: Deployment) -> None:
     _, node, _ = await found(site)
     host = site.world.host(node.host)
