@@ -202,6 +202,7 @@ async def test_start_does_not_guess(site: Deployment, situation: str, reason: st
     await site.expect(node, reason)
     await site.until(lambda: node.has_exited)
     assert not is_moved(site, node)
+    assert reason in str(node.error)
 
 
 @simulated
