@@ -53,7 +53,13 @@ class StoredVoter(Struct, frozen=True):
     cluster_id: int
     member_id: int
     incarnation: Incarnation
-    damage: str = ""  # stored before the node first requests its own removal
+    #: The node stores these two before it first requests its own removal.
+    damage: str = ""
+    requester_url: str = ""
+
+    def has_requested_removal(self, url: str) -> bool:
+        """Return whether the node at ``url`` has. A copy of its data must not take its place afterward."""
+        return has_address([self.requester_url], url)
 
 
 class DamagedNode(Struct, frozen=True, kw_only=True):

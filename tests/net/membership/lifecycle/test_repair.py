@@ -221,6 +221,19 @@ async def test_advice_for_one_of_two_voters_begins_with_a_recovery(site: Deploym
 
 
 @simulated
+async def test_copy_of_a_node_that_has_requested_its_removal_does_not_take_its_place(
+    site: Deployment,
+) -> None:
+    leader, node, _ = await found(site, **SCRUB)
+    damage(site, node, "row")
+    await site.until(lambda: node.has_exited)
+    site.strays.append(copy := await site.copy(node))
+    await site.start(copy)
+    await site.until(lambda: copy.has_exited)
+    assert not is_moved(site, copy) and len(site.members(leader)) == 2
+
+
+@simulated
 async def test_start_forgets_the_voter_of_data_that_an_older_build_has_recovered(site: Deployment) -> None:
     _, node, _ = await found(site)
     host = site.world.host(node.host)
