@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import errno
 import mmap
-import os
 from contextlib import ExitStack
+from io import FileIO
 
 from ..common import portable
 from ..common.descriptors import delaying_forks
@@ -21,8 +21,6 @@ def find_differing_page(path: str, offset: int, length: int) -> int | None:
         NotImplementedError: The platform or the file system cannot bypass its cache.
         OSError: The file cannot be read.
     """
-    if not hasattr(os, "O_DIRECT"):
-        raise NotImplementedError
     try:
         differences = _differences(path, offset, length)
         # A write between the two reads of a page causes a difference too, but not the same one twice.
@@ -39,16 +37,20 @@ def _differences(path: str, offset: int, length: int) -> set[tuple[int, bytes, b
     """Return the offset, the cached content and the stored content of each page that differs."""
     with ExitStack() as resources:
         with delaying_forks():
-            direct = portable.open_file(path, os.O_RDONLY | os.O_DIRECT)
-            resources.callback(os.close, direct)
-            buffered = portable.open_file(path, os.O_RDONLY)
-            resources.callback(os.close, buffered)
-        aligned = resources.enter_context(mmap.mmap(-1, length))
-        stored = aligned[: os.preadv(direct, [aligned], offset)]
-        cached = os.pread(buffered, len(stored), offset)
+            direct = resources.enter_context(FileIO(portable.open_past_cache(path)))
+            buffered = resources.enter_context(FileIO(path))
+        stored = _read_aligned(direct, offset, length)
+        buffered.seek(offset)
+        cached = buffered.read(len(stored))
     if cached == stored:
         return set()
     pages = (slice(start, start + mmap.PAGESIZE) for start in range(0, len(cached), mmap.PAGESIZE))
     return {
         (offset + page.start, cached[page], stored[page]) for page in pages if cached[page] != stored[page]
     }
+
+
+def _read_aligned(file: FileIO, offset: int, length: int) -> bytes:
+    with mmap.mmap(-1, length) as buffer:  # unlike other buffers, it starts at a page boundary
+        file.seek(offset)
+        return buffer[: file.readinto(buffer)]

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import errno
 import mmap
-import os
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from io import FileIO
 from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
 
 from tercet.core.errors import Damaged
+from tercet.net.real import direct_read
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage import scrub as scrub_module
@@ -117,22 +118,22 @@ async def backend(tmp_path: Path) -> RealBackend:
     return backend
 
 
-def alter_direct_reads(monkeypatch: pytest.MonkeyPatch, alter: Callable[[mmap.mmap], None]) -> None:
+def alter_direct_reads(monkeypatch: pytest.MonkeyPatch, alter: Callable[[bytearray], None]) -> None:
     """Only a block device of its own would let a test write beneath the page cache."""
-    preadv = os.preadv
+    read_aligned = direct_read._read_aligned
 
-    def read(descriptor: int, buffers: list[mmap.mmap], offset: int) -> int:
-        count = preadv(descriptor, buffers, offset)
-        alter(buffers[0])
-        return count
+    def read(file: FileIO, offset: int, length: int) -> bytes:
+        data = bytearray(read_aligned(file, offset, length))
+        alter(data)
+        return bytes(data)
 
-    monkeypatch.setattr(os, "preadv", read)
+    monkeypatch.setattr(direct_read, "_read_aligned", read)
 
 
 async def test_page_that_differs_on_the_disk_is_damage(
     backend: RealBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def flip(buffer: mmap.mmap) -> None:
+    def flip(buffer: bytearray) -> None:
         buffer[3 * mmap.PAGESIZE + 100] ^= 1
 
     alter_direct_reads(monkeypatch, flip)
@@ -151,7 +152,7 @@ async def test_commit_between_the_two_reads_is_no_damage(
 async def test_file_system_that_rejects_direct_reads_is_reported(
     backend: RealBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def reject(_: mmap.mmap) -> None:
+    def reject(_: bytearray) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
     alter_direct_reads(monkeypatch, reject)
