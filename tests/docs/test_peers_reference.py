@@ -11,6 +11,7 @@ PAGE = (DOCS / "reference/peers.md").read_text()
 MESSAGE_TABLES = PAGE.partition("## Find your message")[2].partition("\n## ")[0]
 SOURCES = [
     ROOT / "core/lifecycle.py",
+    ROOT / "core/repair.py",
     ROOT / "net/membership/exclusion.py",
     *sorted((ROOT / "net/membership/lifecycle").glob("*.py")),
 ]
