@@ -164,7 +164,7 @@ def test_joining_an_unreachable_cluster_fails(tmp_path: Path) -> None:
 
 
 @pytest.mark.costly
-def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path) -> None:
+def test_corrupt_record_that_the_backend_lacks_prevents_startup(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]
         for number in range(50):
@@ -172,6 +172,7 @@ def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path
         member.stop(signal.SIGKILL)
         (segment,) = sorted((member.data_dir / "member" / "wal").glob("*.wal"))
         data = bytearray(segment.read_bytes())
+        (member.data_dir / "member" / "backend").unlink()
         at = data.index(b"value-25")
         data[at] ^= 0x01
         segment.write_bytes(data)

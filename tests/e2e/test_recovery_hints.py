@@ -91,6 +91,7 @@ def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -
         assert member.stop() == 0
         assert status_of(member).stdout.split(", ")[1] == "3"
         flip(log_of(member), b"one")
+        flip(log_of(member), b"two")  # the last entry, which a start cannot skip
         message = failed_start(member)
         assert "The database is intact up to revision 3;" in message
         run_suggested_commands(member, message)
@@ -249,6 +250,7 @@ def test_corrupt_member_with_peers_is_replaced_after_the_suggested_move(tmp_path
         ]  # fmt: skip
     with cluster:
         member = cluster.members[2]
+        (member.data_dir / "member.damaged").mkdir()  # so it does not repair itself
         message = damage_backend(member)
         assert "Move the data aside and start again" in message
         run_suggested_commands(member, f"{message}\n  {shlex.join([*member.program, *member.arguments])}")
