@@ -25,7 +25,8 @@ from ..calls.subscriptions import SUBSCRIPTIONS, positions
 from ..deployment.rewrite import locate_values, rewrite_position
 from ..evolution.conversion import split_stamp
 from ..evolution.schema import Schema
-from ..jobs.rows import JobState, JobStatus, field_of, part_name
+from ..jobs.rows import JobState, field_of, part_name
+from ..jobs.status import JobStatus
 from ..jobs.stored import INCONSISTENT_ROWS, CancelledAttempt, StoredJobs, stored_job_tables
 from ..rows.layout import (
     EVENTS,

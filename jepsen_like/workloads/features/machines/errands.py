@@ -9,7 +9,8 @@ from typing import Final
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.jobs.options import job_options
-from tercet.net.statemachine.jobs.rows import JobStatus, part_name
+from tercet.net.statemachine.jobs.rows import part_name
+from tercet.net.statemachine.jobs.status import JobStatus
 from tercet.net.statemachine.jobs.table import JobTable
 
 ATTEMPTS_MAX: Final = 3

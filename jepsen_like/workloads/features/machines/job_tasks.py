@@ -15,7 +15,7 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.recipes.work.attempt import Attempt
 from tercet.net.client.rpc import RpcClient
-from tercet.net.statemachine.jobs.rows import JobStatus
+from tercet.net.statemachine.jobs.status import JobStatus
 
 from ..base import OpenClient
 from ..client_group import ClientGroup

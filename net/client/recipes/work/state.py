@@ -96,7 +96,11 @@ class WorkerState(Generic[J]):
 
     def return_waiting(self, keep: int = 0) -> None:
         """Give back the attempts that have no task, except for the first ``keep``."""
-        for token in list(self._waiting)[keep:]:
+        self.hand_back(list(self._waiting)[keep:])
+
+    def hand_back(self, tokens: Iterable[int]) -> None:
+        """Give back those of these attempts that have no task. They do not count."""
+        for token in tokens:
             self._end_unstarted(Report(token, Ending.NOT_STARTED))
 
     def abandon_attempts(self) -> None:
@@ -128,8 +132,7 @@ class WorkerState(Generic[J]):
         self._ended = {token: report for token, report in self._ended.items() if token in listed}
         unstarted = listed.difference(self._running, self._ended, self._reported)
         self._waiting = {token: self._waiting.get(token) for token in sorted(unstarted)}
-        for token in self._cancelled:
-            self._end_unstarted(Report(token, Ending.NOT_STARTED))
+        self.hand_back(self._cancelled)
         self._return_excess(now)
         return [token for token in self._cancelled if token in self._running]
 
