@@ -31,6 +31,7 @@ from ..classes.fingerprints import reset_attempts
 from ..deployment.rewrite import Position
 from ..evolution.compatibility import Candidate, contents_of, why_unreadable
 from ..evolution.schema import Contents, Schema
+from ..jobs.rows import part_name
 from ..jobs.stored import imported_table_row
 from ..rows.layout import (
     COMPLETED,
@@ -284,11 +285,12 @@ class Lifecycle:
         These rows show whether the state machine has been used, so that overwriting it would lose data.
         """
         # ``NOT_EXPORTED`` names internal groups, such as indexes. Subscriptions prove no use either: a
-        # consumer that is deployed with a renamed class subscribes before any command has run.
+        # consumer that is deployed with a renamed class subscribes before any command has run. Nor does the
+        # header of a job table, in which the leader plans the periodic jobs at once.
         return [
             group
             for group in self._nonempty_groups(name)
-            if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))
+            if not group.endswith((SUBSCRIPTIONS, part_name("", "header"), *NOT_EXPORTED))
         ]
 
     def _import_rows(
