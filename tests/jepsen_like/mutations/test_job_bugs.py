@@ -23,6 +23,9 @@ ANOMALIES = {
     "job-overtakes-retry": "in a group with a limit of 1",
     "job-overtakes-on-failure": "before the on_failure",
     "job-ignores-priority": "has overtaken the ready jobs",
+    "job-loses-update": "the update of the job",
+    "job-ignores-pause": "during a pause",
+    "job-exceeds-rate": "at a rate of",
     "job-waits-beside-slot": "the ready jobs to run in the free slots",
     "job-keeps-lost-worker": "the removal of an expired worker",
 }

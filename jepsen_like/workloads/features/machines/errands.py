@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
-from dataclasses import dataclass
 from typing import Final
 
 from tercet.net.statemachine.base import StateMachine
@@ -15,9 +15,12 @@ from tercet.net.statemachine.jobs.table import JobTable
 
 ATTEMPTS_MAX: Final = 3
 GROUP_LIMITS: Final = {"serial": 1, "pair": 2}
+#: In starts per second. The jobs of the group "pair" start singly.
+TABLE_RATE: Final = 40
+PAIR_RATE: Final = 8
 
 
-@dataclass
+@dataclasses.dataclass
 class Errand:
     """The value of a job, with its arguments for ``JobTable.add``."""
 
@@ -26,9 +29,10 @@ class Errand:
     group: str = ""
     label: str = ""
     always_fails: bool = False
+    is_update: bool = False
 
 
-@dataclass
+@dataclasses.dataclass
 class WorkerLoad:
     """A worker, as the leader knows it."""
 
@@ -37,7 +41,7 @@ class WorkerLoad:
     attempts: int  # including the cancelled ones
 
 
-@dataclass
+@dataclasses.dataclass
 class Listing:
     """The state of ``Errands`` at one instant."""
 
@@ -46,16 +50,25 @@ class Listing:
     completed: list[int]
     given_up: list[int]
     overtaken: list[int]
+    updated: list[int]
+    misread: list[int]
+    paused_at: float | None
 
 
 class Errands(StateMachine):
     """The jobs of one iteration. Each iteration uses the same keys, in the order of arrival."""
 
-    jobs: JobTable[int, Errand] = job_options(max_attempts=ATTEMPTS_MAX, backoff=0.1, on_failure="give_up")
+    jobs: JobTable[int, Errand] = job_options(
+        max_attempts=ATTEMPTS_MAX, backoff=0.1, rate=TABLE_RATE, fair=True, on_failure="give_up"
+    )
     iteration: int = 0
-    completed: list[int]  # the key of each call of ``complete``
+    completed: list[int]  # the key of each call of ``complete`` that has deleted its job
     given_up: list[int]  # the key of each call of ``give_up``
     overtaken: list[int]  # the jobs of the serial group whose successors have started before ``give_up``
+    updated: list[int]  # the jobs that have got an update during an attempt
+    misread: list[int]  # the jobs for which a command with ``held`` has seen the value of another attempt
+    paused_at: float | None = None  # None: the table is not paused
+    has_resumed: bool = False
 
     @command
     def replace(self, iteration: int, errands: list[Errand]) -> int:
@@ -65,6 +78,12 @@ class Errands(StateMachine):
             self.completed = []
             self.given_up = []
             self.overtaken = []
+            self.updated = []
+            self.misread = []
+            self.paused_at = None
+            self.has_resumed = False
+            self.jobs.resume()
+            self.jobs.set_group_rate("pair", PAIR_RATE)
             self.jobs.set_group_limit("pair", GROUP_LIMITS["pair"])
             for key, job in enumerate(errands):
                 self.jobs.discard(key)
@@ -81,10 +100,44 @@ class Errands(StateMachine):
         return self.iteration
 
     @command
-    def complete(self, key: int) -> None:
-        """Store a result. Only ``held`` prevents a second one."""
+    def update(self, iteration: int, key: int) -> int:
+        """Make a running job run again, unless the call is late or repeated. Return the newest iteration."""
+        is_due = iteration == self.iteration and key in self.jobs and key not in self.updated
+        if is_due and self.jobs.status(key).state == "running":
+            job = dataclasses.replace(self.jobs[key], is_update=True)
+            self.jobs.add_or_update(key, job, priority=job.priority, group=job.group, label=job.label)
+            self.updated.append(key)
+        return self.iteration
+
+    @command
+    def pause(self, iteration: int) -> int:
+        """Pause the table, unless the call is late or repeated. Return the newest iteration."""
+        if iteration == self.iteration and self.paused_at is None and not self.has_resumed:
+            self.jobs.pause()
+            self.paused_at = self.now()
+        return self.iteration
+
+    @command
+    def resume(self, iteration: int) -> int:
+        """End the pause, unless the call is late. Return the newest iteration."""
+        if iteration == self.iteration:
+            self.jobs.resume()
+            self.paused_at = None
+            self.has_resumed = True
+        return self.iteration
+
+    @command
+    def postpone(self, key: int) -> None:
+        self.jobs.postpone(key, 0)
+
+    @command
+    def complete(self, key: int, errand: Errand) -> None:
+        """Store the result of an attempt with the value ``errand``. Only ``held`` prevents a second one."""
+        if self.jobs.get(key, errand) != errand:
+            self.misread.append(key)
         self.jobs.discard(key)
-        self.completed.append(key)
+        if key not in self.jobs:
+            self.completed.append(key)
 
     @command
     def give_up(self, key: int) -> None:
@@ -95,8 +148,18 @@ class Errands(StateMachine):
 
     @query
     def listing(self) -> Listing:
+        """Return all that the checks need, at one instant."""
         attempts = Counter(worker for worker, _ in getattr(self, part_name("jobs", "attempts")))
         rows = getattr(self, part_name("jobs", "workers"))
         workers = [WorkerLoad(row.node, row.labels, attempts[worker]) for worker, row in rows.items()]
         jobs = {key: self.jobs.status(key) for key in self.jobs}
-        return Listing(jobs, workers, self.completed, self.given_up, self.overtaken)
+        return Listing(
+            jobs,
+            workers,
+            self.completed,
+            self.given_up,
+            self.overtaken,
+            self.updated,
+            self.misread,
+            self.paused_at,
+        )

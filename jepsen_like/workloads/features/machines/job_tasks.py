@@ -6,8 +6,9 @@ has learned of its attempt.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from typing import Final, Literal, TypeAlias
 
 import trio
@@ -15,15 +16,15 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.recipes.work.attempt import Attempt
 from tercet.net.client.rpc import RpcClient
-from tercet.net.statemachine.jobs.status import JobStatus
 
 from ..base import OpenClient
 from ..client_group import ClientGroup
-from .errands import ATTEMPTS_MAX, GROUP_LIMITS, Errand, Errands, Listing
+from .errands import ATTEMPTS_MAX, GROUP_LIMITS, PAIR_RATE, Errand, Errands, Listing
 
 SLOTS: Final = 2
-TaskEnding: TypeAlias = Literal["return", "raise", "complete"]
+TaskEnding: TypeAlias = Literal["return", "raise", "complete", "postpone"]
 _POLL_SECONDS: Final = 0.1
+_ROUNDING_SECONDS: Final = 1e-3
 
 
 @dataclass(eq=False)
@@ -35,13 +36,13 @@ class JobRun:
     held: Attempt
     ending: TaskEnding | None = None  # None: it runs until it is cancelled
     cleanup_seconds: float = 0.0  # after a cancellation
-    has_returned: bool = False  # without a cancellation
-    has_completed: bool = False  # its command has deleted the job
+    has_returned: bool = False  # without a cancellation or a postponement
+    has_completed: bool = False  # its command has finished the attempt
 
     @property
     def keeps_place(self) -> bool:
         """Whether the leader certainly counts it toward the limit of its group, if its task is running."""
-        return self.ending != "complete" and self.held.exclusive_seconds() > 0
+        return self.ending not in ("complete", "postpone") and self.held.exclusive_seconds() > 0
 
 
 class JobTasks:
@@ -68,7 +69,7 @@ class JobTasks:
                 self._check_start(run, labels)
                 await self._write_with_stale_attempt(client, run)
             await self._work(client, run)
-            run.has_returned = not held.lost
+            run.has_returned = not held.lost and run.ending != "postpone"
         finally:
             try:
                 if held.lost and run.cleanup_seconds:
@@ -86,11 +87,16 @@ class JobTasks:
         if run.ending == "raise" or run.errand.always_fails:
             raise Rejected("the workload lets this task fail")
         if run.ending == "complete":
-            complete = partial(OpenClient(client).call, Errands.complete, run.key, held=run.held)
+            complete = partial(OpenClient(client).call, Errands.complete, run.key, run.errand, held=run.held)
             outcome = await self._feature.attempt("complete", complete)
             if isinstance(outcome, TercetError):
                 raise outcome
             run.has_completed = True
+        elif run.ending == "postpone":
+            postpone = partial(OpenClient(client).call, Errands.postpone, run.key, held=run.held)
+            outcome = await self._feature.attempt("postpone", postpone)
+            if isinstance(outcome, TercetError):
+                raise outcome
 
     def _assigned_before(self, run: JobRun) -> list[JobRun]:
         return [other for other in self._started if other.held.revision < run.held.revision]
@@ -100,14 +106,18 @@ class JobTasks:
         feature = self._feature
         group = run.errand.group
         job = f"the job {run.key}"
-        feature.check_equal(f"the value of {job}", run.errand, self._errands[run.key])
+        feature.check_equal(
+            f"the value of {job}", replace(run.errand, is_update=False), self._errands[run.key]
+        )
         feature.check(run.errand.label in ("", *labels), f"{job} runs on a worker that lacks its label")
         feature.check(run.held.attempt <= ATTEMPTS_MAX, f"{job} has an attempt {run.held.attempt}")
         tokens = [other.held.revision for other in self._started]
         feature.check(tokens.count(run.held.revision) == 1, f"{job} starts with a token that was used before")
 
         for earlier in self._assigned_before(run):
-            if earlier.key == run.key:
+            if earlier.key == run.key and earlier.errand != run.errand:
+                feature.check(run.errand.is_update, f"{job} runs with the value before its update")
+            elif earlier.key == run.key:
                 # The report of a return can only be lost together with its worker.
                 is_reported = earlier.has_returned and earlier.held.lease is run.held.lease
                 feature.check(not (is_reported or earlier.has_completed), f"{job} runs again after finishing")
@@ -136,7 +146,7 @@ class JobTasks:
             return
         held = earlier[-1]
         stale = Attempt(held.machine, held.field, held.revision, held.attempt, held.lease)
-        complete = partial(OpenClient(client).call, Errands.complete, run.key, held=stale)
+        complete = partial(OpenClient(client).call, Errands.complete, run.key, run.errand, held=stale)
         outcome = await feature.attempt("late-complete", complete)
         text = f"the stale attempt {held.attempt} of the job {run.key} has stored a result"
         feature.check(isinstance(outcome, TercetError), text, feature.last_call, violates="fencing")
@@ -154,6 +164,7 @@ class JobTasks:
         text = f"the serial group has continued before the on_failure of the jobs {listing.overtaken}"
         check(not listing.overtaken, text, violates="job order")
 
+        self._check_controls(listing)
         running_keys = [key for key, job in listing.jobs.items() if job.state == "running"]
         cancelled_keys = [key for key in self._keys_with_places() if key not in listing.jobs]
         self._check_group_limits(running_keys + cancelled_keys)
@@ -164,17 +175,38 @@ class JobTasks:
             if job.state == "failed":
                 check(job.attempts == ATTEMPTS_MAX, f"the job {key} has failed after {job.attempts} attempts")
             elif job.state == "running":
-                keys = _overtaken_by(key, listing.jobs)
+                keys = _overtaken_by(key, listing)
                 check(not keys, f"the job {key} has overtaken the ready jobs {keys}", violates="job order")
 
+    def _check_controls(self, listing: Listing) -> None:
+        """Check that no update is lost, and that the running jobs have passed the pause and the rate."""
+        check = self._feature.check
+        check(not listing.misread, f"the attempts of the jobs {listing.misread} have seen another value")
+        for key in listing.updated:
+            has_run = any(run.key == key and run.errand.is_update for run in self._started)
+            is_kept = has_run or key in listing.jobs or key in self.deleted_keys
+            check(is_kept, f"the update of the job {key} is lost")
 
-def _overtaken_by(running_key: int, jobs: dict[int, JobStatus]) -> list[int]:
+        running = {key: job for key, job in listing.jobs.items() if job.state == "running"}
+        if listing.paused_at is not None:
+            keys = [key for key, job in running.items() if job.since > listing.paused_at + _ROUNDING_SECONDS]
+            check(not keys, f"the jobs {keys} have started during a pause", violates="job limits")
+        for first, second in pairwise(sorted(job.since for job in running.values() if job.group == "pair")):
+            text = f"two jobs have started within {second - first:.3f} s, at a rate of {PAIR_RATE}"
+            check(second - first > 1 / PAIR_RATE - _ROUNDING_SECONDS, text, violates="job limits")
+
+
+def _overtaken_by(running_key: int, listing: Listing) -> list[int]:
     """Return the ready jobs that the worker of a running job should have got instead."""
-    running = jobs[running_key]
+    running = listing.jobs[running_key]
     overtaken = []
-    for key, job in jobs.items():
+    for key, job in listing.jobs.items():
         was_ready = job.state == "ready" and job.since < running.since
         could_start = not job.attempts and not job.group and job.label in ("", running.label)
-        if was_ready and could_start and (-job.priority, key) < (-running.priority, running_key):
+        has_arrived_again = job.postponements or key in listing.updated
+        # Different lines take turns.
+        is_ahead_in_line = job.label == running.label and key < running_key and not has_arrived_again
+        is_ahead = job.priority > running.priority or (job.priority == running.priority and is_ahead_in_line)
+        if was_ready and could_start and is_ahead:
             overtaken.append(key)
     return overtaken
