@@ -32,8 +32,9 @@ JOB_TABLES: Final = 6
 #: Every member compares the names of enum members in a schema. No code branches on this: an older member
 #: ignores the names, and a newer one activates its class again if the stored schema lacks them.
 ENUM_NAMES: Final = 7
-#: Every member reads the job rows that count a worker's failures. No code branches on this: the rows are part
-#: of a class's schema, so they are written once a majority has that schema, as after an edit of the class.
+#: Every member reads the job rows that count a worker's failures, and those of updates, pauses, rates and
+#: schedules. No code branches on this: the rows are part of a class's schema, so they are written once a
+#: majority has that schema, as after an edit of the class.
 WORKER_FAILURES: Final = 8
 #: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
 #: version keeps it from opening the backend. Entries do the same as before.
