@@ -215,16 +215,20 @@ groups:
 
       - alert: TercetJobsFailed
         # The alerts on jobs use only the leader, because a disconnected member still reports jobs that have finished.
+        # An update, the next period or on_failure can clear the state "failed" before any scrape sees it.
         expr: >-
           max by (job, machine, table) (tercet_jobs{job="tercet", state="failed"}
+          and on (job, instance) etcd_server_is_leader == 1) > 0
+          or max by (job, machine, table) (round(increase(tercet_job_attempts_total{job="tercet", outcome="failed"}[15m]))
           and on (job, instance) etcd_server_is_leader == 1) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.machine }}.{{ $labels.table }} has {{ $value }} failed jobs."
+          summary: "{{ $value }} jobs of {{ $labels.machine }}.{{ $labels.table }} have failed."
           description: >-
-            They do not run again by themselves. `tercetctl machine jobs NAME FIELD --state failed` shows the errors.
-            Fix the cause and run `tercetctl machine retry-job`, or run `tercetctl machine delete-job`.
+            `tercetctl machine jobs NAME FIELD --state failed` shows the errors. Fix the cause, and run
+            `tercetctl machine retry-job NAME FIELD --state failed`. If no job is listed, it was retried, updated or
+            removed within the last 15 minutes, and its error is in the worker's log.
 
       - alert: TercetJobsWithoutWorker
         expr: >-
@@ -235,8 +239,8 @@ groups:
         annotations:
           summary: "No worker can take some ready jobs of {{ $labels.machine }}.{{ $labels.table }}."
           description: >-
-            `tercetctl machine show NAME` lists their labels. Start a worker with those labels and the active class.
-            A worker cannot start while the database is full.
+            `tercetctl machine show NAME` lists their labels, and `tercetctl machine workers NAME FIELD` the workers.
+            Start a worker with those labels and the active class. A worker cannot start while the database is full.
 
       - alert: TercetJobWaitsLong
         expr: >-
@@ -247,8 +251,10 @@ groups:
         annotations:
           summary: "A job of {{ $labels.machine }}.{{ $labels.table }} has waited for {{ $value | humanizeDuration }}."
           description: >-
-            `tercetctl machine jobs NAME FIELD --state ready` lists the waiting jobs. If all slots are busy, add workers.
-            Otherwise check the job's label, and whether its group is paused or waits for a retry.
+            `tercetctl machine jobs NAME FIELD --state ready` shows what each job waits for, and
+            `tercetctl machine jobs NAME FIELD --prefix KEY` explains one. For a slot or a worker, add workers.
+            For a group, look up the job that is ahead. For a rate, deploy a higher one. End a pause with
+            `tercetctl machine resume-jobs NAME FIELD`, or with `tercetctl machine resume-jobs NAME FIELD --group GROUP`.
 
       - alert: TercetJobRunsLong
         expr: >-
@@ -259,8 +265,9 @@ groups:
         annotations:
           summary: "A job of {{ $labels.machine }}.{{ $labels.table }} has run for {{ $value | humanizeDuration }}."
           description: >-
-            Its task may hang. `tercetctl machine jobs NAME FIELD --state running` shows the node. Delete the job,
-            and restart that worker if the cancelled task keeps its slot.
+            Its task may hang. `tercetctl machine jobs NAME FIELD --state running` shows its key and its node.
+            `tercetctl machine retry-job NAME FIELD KEY --state running` cancels the task, and runs the job again.
+            Restart that worker if the cancelled task keeps its slot.
             Give the task a timeout. Raise this threshold if such a duration is normal.
 
       - alert: TercetBackupMissing

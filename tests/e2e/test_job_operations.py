@@ -1,4 +1,4 @@
-"""Operators list, retry and delete jobs on real members, with ``tercetctl`` and the console."""
+"""Operators list, explain, pause and change jobs on real members, with ``tercetctl`` and the console."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+
+from tercet.net.cli.ctl.commands import machine_jobs
+from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
+from tercet.net.cli.ctl.run import run_program
 
 from tests.support.e2e.console_page import (
     FRESHNESS,
@@ -22,12 +27,13 @@ from tests.support.e2e.console_page import (
 )
 from tests.support.e2e.mail_jobs import add_job_in_each_state, call_mail
 from tests.support.e2e.mail_machine import DIGEST_FLAGS, MAIL_FLAGS
-from tests.support.e2e.processes import Cluster, wait_until
+from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, Cluster, wait_until
 from tests.support.e2e.shop_commands import ctl
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.costly
 GUIDE = Path(__file__).parents[2] / "docs" / "state-machine-operations.md"
+ALERTS = Path(__file__).parents[2] / "packaging" / "monitoring" / "alerts.yml"
 
 
 @pytest.fixture
@@ -42,9 +48,9 @@ def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> No
         "  outbox = job table (scheduled: 1, ready: 1, running: 1, failed: 1, workers: 1, slots: 2)",
         '    Warning: no worker can take the ready jobs with the label "fax"',
     ]
-    assert re.findall(r"mail\.([\w.]+)\(", ctl(cluster, "call")) == ["send", "bounce"]
+    assert re.findall(r"mail\.([\w.]+)\(", ctl(cluster, "call")) == ["send", "send_many", "bounce"]
     examples = re.findall(r"^\$ tercetctl (.* mail .*)\n((?:[^$`].*\n)+)", GUIDE.read_text(), re.MULTILINE)
-    assert len(examples) == 4
+    assert len(examples) == 8
     ages = re.compile(r"\d:\d\d:\d\d")
     for line, expected in examples:
         assert ages.sub("AGE", ctl(cluster, line)) == ages.sub("AGE", expected)
@@ -61,18 +67,78 @@ def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> No
     assert [attempt["key"] for attempt in table["oldest_cancelled"]] == [1, 2]
 
 
+def test_bulk_actions_change_only_the_selected_jobs(cluster: Cluster) -> None:
+    member = cluster.members[0]
+    assert ctl(cluster, "machine pause-jobs mail outbox") == "OK\n"
+    assert "the job table is paused" in ctl(cluster, "machine show mail")
+    for first in (1000, 1550):  # more than one page, and more than one request can name
+        call_mail(member, "send_many", first, 550, "ann")
+    call_mail(member, "send_many", 10, 5, "bob")
+    assert ctl(cluster, "machine fail-job mail outbox --group ann") == "Marked as failed: 1100 of 1100 jobs\n"
+    assert ctl(cluster, "machine retry-job mail outbox --state failed --group ann -w json") == (
+        '{"changed":1100,"skipped":0}\n'
+    )
+    assert ctl(cluster, "machine delete-job mail outbox --group bob") == "Deleted: 5 of 5 jobs\n"
+    assert ctl(cluster, "machine retry-job mail outbox 2 --state running") == "OK\n"
+    for selection, message in {
+        "": "and keys, --state or --group",
+        "--group ''": "--group is empty",
+        "1 --group ann": "either keys or --group",
+        "--state done": "unknown job state",
+        "1 --state ready": "no longer ready",
+    }.items():
+        assert message in ctl(cluster, f"machine delete-job mail outbox {selection}")
+    assert "(scheduled: 1, ready: 1102, running: 0, failed: 1," in ctl(cluster, "machine show mail")
+
+
+def test_bulk_action_spares_a_job_that_starts_after_the_listing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    member = cluster.members[0]
+    call_mail(member, "send", 5, "Waits for a slot")
+    list_jobs = machine_jobs._list_jobs
+
+    def list_and_add_a_worker(*arguments: Any) -> dict[str, str]:
+        states = list_jobs(*arguments)
+        call_mail(member, "outbox.join", int(call(member, "lease/grant", TTL=3600)["ID"]), "n2", 1, [])
+        wait_until("job 5 runs", lambda: "running" in ctl(cluster, "machine jobs mail outbox --prefix 5"))
+        return states
+
+    monkeypatch.setattr(machine_jobs, "_list_jobs", list_and_add_a_worker)
+    line = f"--endpoints {member.endpoint} machine delete-job mail outbox --state ready -w json"
+    assert run_program(ETCDCTL, [*CTL_TIMEOUT_FLAGS, *line.split()], {}) == 0
+    assert capfd.readouterr().out == '{"changed":1,"skipped":1}\n'
+    assert "running" in ctl(cluster, "machine jobs mail outbox --prefix 5")
+
+
+def test_each_step_in_the_job_alerts_works_and_keeps_the_jobs(cluster: Cluster) -> None:
+    alerts = re.findall(r"- alert: TercetJob.*?\n\n", ALERTS.read_text(), re.DOTALL)
+    steps = re.findall(r"`tercetctl (.*?)`", "".join(alerts))
+    assert len(steps) > len(alerts) == 4
+    for step in steps:
+        line = step.replace("NAME", "mail").replace("FIELD", "outbox").replace("KEY", "2")
+        assert not re.search("^Error", ctl(cluster, line), re.MULTILINE), line
+    jobs = json.loads(ctl(cluster, "machine jobs mail outbox -w json"))["jobs"]
+    assert [job["state"] for job in jobs] == ["ready", "ready", "ready", "scheduled"]
+
+
 def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluster) -> None:
     member = cluster.members[-1]
-    for name in ("root", "ann"):
+    for name in ("root", "ann", "bob"):
         call(member, "auth/user/add", name=name, password="p")
         call(member, "auth/role/add", name=name)
         call(member, "auth/user/grant", user=name, role=name)
     permission = {"permType": "WRITE", "key": encoded("machine/mail/outbox.retry")}
     call(member, "auth/role/grant", name="ann", perm=permission)
+    prefix = {"permType": "READ", "key": encoded("machine/mail/"), "range_end": encoded("machine/mail0")}
+    call(member, "auth/role/grant", name="bob", perm=prefix)
     call(member, "auth/enable")
-    assert "permission denied" in ctl(cluster, "--user ann:p machine jobs mail outbox")
-    assert "permission denied" in ctl(cluster, "--user ann:p machine delete-job mail outbox 1")
+    for command in ("jobs", "workers", "groups", "pause-jobs", "retry-job --state failed", "delete-job"):
+        key = "1" if command == "delete-job" else ""
+        assert "permission denied" in ctl(cluster, f"--user ann:p machine {command} mail outbox {key}")
     assert ctl(cluster, "--user ann:p machine retry-job mail outbox 1") == "OK\n"
+    refusal = ctl(cluster, "--user bob:p machine delete-job mail outbox --state ready")
+    assert "permission denied\nDeleted: at least 0 of 2 jobs" in refusal
 
 
 @pytest.mark.needs("chromium")

@@ -196,6 +196,29 @@ def test_promtool_accepts_the_rules_and_config() -> None:
         assert done.returncode == 0, done.stderr
 
 
+def test_failed_job_fires_its_alert_even_if_no_scrape_sees_that_state(tmp_path: Path) -> None:
+    member = 'job="tercet", instance="n1"'
+    table = f'{member}, machine="shop", table="parcels"'
+    values_by_series = {
+        f"etcd_server_is_leader{{{member}}}": "1x40",
+        f'tercet_jobs{{{table}, state="failed"}}': "0x40",
+        f'tercet_job_attempts_total{{{table}, outcome="failed"}}': "7x10 8x30",
+    }
+    firing = 'count(ALERTS{alertname="TercetJobsFailed", alertstate="firing"}) or vector(0)'
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": series, "values": values} for series, values in values_by_series.items()],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
+            for time, count in {"9m": 0, "14m": 1, "30m": 0}.items()
+        ],
+    }
+    file = tmp_path / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(SHIPPED / "alerts.yml")], "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_healthy_cluster_fires_no_alert_and_fills_the_dashboard(
     cluster: Cluster, prometheus: Prometheus
 ) -> None:

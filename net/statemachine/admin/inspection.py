@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias, cast, get_args, get_origin
 
 import msgspec
@@ -26,13 +27,13 @@ from ..deployment.rewrite import locate_values, rewrite_position
 from ..evolution.conversion import split_stamp
 from ..evolution.schema import Schema
 from ..jobs.rows import JobState, field_of, part_name
-from ..jobs.status import JobStatus
-from ..jobs.stored import INCONSISTENT_ROWS, CancelledAttempt, StoredJobs, stored_job_tables
+from ..jobs.stored import INCONSISTENT_ROWS, StoredJobs, stored_job_tables
 from ..rows.layout import (
     EVENTS,
     SCHEMAS,
     TIMERS,
     Event,
+    Time,
     Timer,
     event_key,
     is_field,
@@ -42,6 +43,15 @@ from ..rows.layout import (
 from ..rows.table_keys import KeyCodec, decode_key, key_type_of
 from ..values.codec import encode
 from ..values.shape import TABLE
+from .job_descriptions import (
+    UNIX_MS_MAX,
+    add_able_workers,
+    describe_group,
+    describe_job,
+    describe_job_table,
+    describe_worker,
+    has_own_controls,
+)
 from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
 
@@ -50,8 +60,10 @@ LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
-_DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # Fixed: a date, the end of the year 9999.
-_CANCELLED_ATTEMPTS_MAX: Final = 10  # listed for each job table
+#: A page also ends after this many elements that the request does not select.
+SKIPPED_MAX: Final = 10_000
+_KEYS_PER_DECODED_ROW: Final = 10  # the work for one job or group, in the unit of ``Pace``
+_JOB_TABLE_PARTS: Final = (rpc.InspectRequest.JOBS, rpc.InspectRequest.WORKERS, rpc.InspectRequest.GROUPS)
 _PREFIX_CHARACTERS_MAX: Final = 2000  # enough for the JSON of any key
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
@@ -60,10 +72,10 @@ _KeyRange: TypeAlias = tuple[bytes, bytes | None]  # the start and the stop of a
 
 
 class _PageElement(NamedTuple):
-    """A field, an item, a job, a timer or an event in a listing."""
+    """A field, an item, a job, a worker, a group, a timer or an event in a listing."""
 
     token: str  # a request with this page token continues after this element
-    message: Any  # its protobuf description
+    message: Any  # its protobuf description; None: the request does not select it
 
 
 class _TimerPosition(NamedTuple):
@@ -120,7 +132,7 @@ def _group_names_of(machine: str, schema: Schema) -> list[str]:
 
 
 def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectResponse]:
-    """Return the response to an ``Inspect`` request: one page of fields, items, jobs, timers or events.
+    """Return the response to an ``Inspect`` request: one page of the part that it names.
 
     This is a generator that yields to let the event loop run. ``groups`` must not change meanwhile.
 
@@ -150,10 +162,8 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     elif request.part == request.EVENTS:
         elements = _event_elements(events, request.after)
         response.next = yield from _fill_page(response.events, elements, limit)
-    elif request.part == request.JOBS:
-        response.fields.append(_describe_field(groups, machine, schema, request.field))
-        elements = _job_elements(groups, schema, request, key_range)
-        response.next = yield from _fill_page(response.jobs, elements, limit)
+    elif request.part in _JOB_TABLE_PARTS:
+        response.next = yield from _add_job_table_page(response, groups, schema, request, key_range, limit)
     elif request.field:
         response.next = yield from _add_requested_field(response, groups, schema, request, key_range, limit)
     else:
@@ -225,12 +235,17 @@ def _parse_key(text: str, kind: Any) -> Any:
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
     """Raise ``RpcRejected`` unless a request asks for something that exists.
 
-    With FIELDS it may name one of the stored ``fields``, and with JOBS it must.
+    With FIELDS it may name one of the stored ``fields``, and with JOBS, WORKERS or GROUPS it must.
     """
     is_valid_part = request.part in request.Part.values()
     has_conflicting_field = request.field and request.part in (request.TIMERS, request.EVENTS)
     if not is_valid_part or has_conflicting_field:
-        raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, JOBS, TIMERS or EVENTS")
+        text = "request either FIELDS, one field, JOBS, WORKERS, GROUPS, TIMERS or EVENTS"
+        raise RpcRejected(Status.INVALID_ARGUMENT, text)
+    if request.job_group and request.part != request.JOBS:
+        raise RpcRejected(Status.INVALID_ARGUMENT, "a group selects only jobs")
+    if request.prefix and request.part in (request.WORKERS, request.GROUPS):
+        raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix selects only items and jobs")
     if request.job_state:
         if request.job_state not in get_args(JobState):
             states = ", ".join(get_args(JobState))
@@ -238,7 +253,7 @@ def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
         if request.part != request.JOBS or request.prefix:
             raise RpcRejected(Status.INVALID_ARGUMENT, "a state selects only jobs, and only without a prefix")
-    needs_field = request.field or request.part == request.JOBS
+    needs_field = request.field or request.part in _JOB_TABLE_PARTS
     if needs_field and request.field not in fields:
         available = ", ".join(fields) or "none"
         text = f"{request.machine} has no field {request.field[:100]!r}; available: {available}"
@@ -270,10 +285,16 @@ def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     """
     pace = Pace()
     page_bytes = 0
+    skipped = 0
     last_token = ""
     for element in elements:
         if element is _PAUSE:
             yield
+            continue
+        if element.message is None:
+            skipped += 1
+            if skipped == SKIPPED_MAX:
+                return element.token
             continue
         is_page_full = len(page) == limit or page_bytes > RESPONSE_BYTES
         if is_page_full:
@@ -309,27 +330,10 @@ def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) ->
         field = rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
         if stored_name != name and not is_hidden:
             with suppress(*INCONSISTENT_ROWS):  # its values and the other fields are still readable
-                field.job_table.CopyFrom(_describe_job_table(stored_job_tables(groups, machine)[name]))
+                field.job_table.CopyFrom(describe_job_table(stored_job_tables(groups, machine)[name]))
         return field
     value, is_cut = _preview_row(rows.get(row_key, b""))
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
-
-
-def _describe_job_table(table: StoredJobs) -> rpc.InspectedJobTable:
-    return rpc.InspectedJobTable(
-        workers=len(table.workers),
-        slots=table.slots(),
-        unserved_labels=table.unserved_labels(),
-        cancelled=table.cancelled_count(),
-        oldest_cancelled=map(_describe_attempt, table.oldest_cancelled(_CANCELLED_ATTEMPTS_MAX)),
-        **table.counts(),
-    )
-
-
-def _describe_attempt(attempt: CancelledAttempt) -> rpc.InspectedAttempt:
-    key, _is_cut = preview(encode(attempt.key))
-    since_unix_ms = round(min(attempt.since * 1000, _DUE_UNIX_MS_MAX))
-    return rpc.InspectedAttempt(key=key, node=attempt.node, since_unix_ms=since_unix_ms)
 
 
 def _preview_row(row: bytes) -> tuple[str, bool]:
@@ -394,53 +398,88 @@ def _describe_item(row_key: bytes, row: bytes) -> rpc.InspectedItem:
     return rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
 
 
-def _job_elements(
-    groups: _Groups, schema: Schema, request: rpc.InspectRequest, key_range: _KeyRange
-) -> _Elements:
-    """Yield the jobs that a request selects. A page token is a row key, or with a state a job's position."""
+def _add_job_table_page(
+    response: rpc.InspectResponse,
+    groups: _Groups,
+    schema: Schema,
+    request: rpc.InspectRequest,
+    key_range: _KeyRange,
+    limit: int,
+) -> Steps[str]:
+    """Add a job table to ``response``, with up to ``limit`` of its jobs, workers or groups.
+
+    Yield to let the event loop run. Return the token of the next page; "" if there is none.
+    """
     name = f"{request.machine}.{request.field}"
     tables = stored_job_tables(groups, request.machine)
     if request.field not in tables:
         available = ", ".join(tables) or "none"
         raise RpcRejected(Status.INVALID_ARGUMENT, f"{name} is not a job table; available: {available}")
     table = tables[request.field]
-    group, _ = locate_values(request.machine, schema, part_name(request.field, "values"))
-    values = groups.get(group, _NO_ROWS)
     after = _parse_hex_token(request.after)
-    if request.job_state:
-        keys = table.keys_in(cast(JobState, request.job_state), after)
-    else:
-        start, stop = key_range
-        keys = (decode_key(row_key) for row_key, _ in values.scan(max(start, after + b"\0"), stop))
-    time = stored_time(groups)
-    pace = Pace()
+    response.fields.append(_describe_field(groups, request.machine, schema, request.field))
     try:
-        for key in keys:
-            row_key = table.row_key("values", key)
-            row = values[row_key]
-            position = table.position(key) if request.job_state else row_key
-            yield _PageElement(
-                position.hex(), _describe_job(_describe_item(row_key, row), table.status(key, time))
-            )
-            if pace.add(size=len(row)):
-                yield _PAUSE
+        if request.part == request.WORKERS:
+            return (yield from _fill_page(response.workers, _worker_elements(table, after), limit))
+        if request.part == request.GROUPS:
+            return (yield from _fill_page(response.groups, _group_elements(table, after), limit))
+        values_group, _ = locate_values(request.machine, schema, part_name(request.field, "values"))
+        values = groups.get(values_group, _NO_ROWS)
+        elements = _job_elements(table, values, request, key_range, after, stored_time(groups))
+        next_token = yield from _fill_page(response.jobs, elements, limit)
+        if request.prefix and len(response.jobs) == 1 and response.jobs[0].state != "running":
+            row_keys = [row_key for row_key, _ in islice(values.scan(*key_range), 2)]
+            if len(row_keys) == 1:
+                add_able_workers(response, table, decode_key(row_keys[0]))
+        return next_token
     except INCONSISTENT_ROWS:
         text = f"the rows of {name} contradict each other: import an unmodified export"
         raise RpcRejected(Status.DATA_LOSS, text) from None
 
 
-def _describe_job(item: rpc.InspectedItem, status: JobStatus) -> rpc.InspectedJob:
-    return rpc.InspectedJob(
-        item=item,
-        state=status.state,
-        since_unix_ms=round(min(status.since * 1000, _DUE_UNIX_MS_MAX)),
-        attempts=status.attempts,
-        node=status.node,
-        error=status.error,
-        priority=status.priority,
-        group=status.group,
-        label=status.label,
-    )
+def _job_elements(
+    table: StoredJobs,
+    values: Group,
+    request: rpc.InspectRequest,
+    key_range: _KeyRange,
+    after: bytes,
+    time: Time,
+) -> _Elements:
+    """Yield the jobs that a request selects. A page token is a row key, or with a state a job's position."""
+    if request.job_state:
+        keys = table.keys_in(cast(JobState, request.job_state), after)
+    else:
+        start, stop = key_range
+        keys = (decode_key(row_key) for row_key, _ in values.scan(max(start, after + b"\0"), stop))
+    pace = Pace()
+    for key in keys:
+        row_key = table.row_key("values", key)
+        row = values[row_key]
+        position = table.position(key) if request.job_state else row_key
+        message = None
+        if not request.job_group or table.jobs[key].group == request.job_group:
+            message = describe_job(table, key, _describe_item(row_key, row), time)
+        yield _PageElement(position.hex(), message)
+        if pace.add(keys=_KEYS_PER_DECODED_ROW, size=len(row)):
+            yield _PAUSE
+
+
+def _worker_elements(table: StoredJobs, after: bytes) -> _Elements:
+    """Yield the workers of a job table. A page token is a row key."""
+    for lease in table.keys_after("workers", after):
+        token = table.row_key("workers", lease).hex()
+        yield _PageElement(token, describe_worker(lease, table.workers[lease]))
+
+
+def _group_elements(table: StoredJobs, after: bytes) -> _Elements:
+    """Yield the groups of a job table that have controls of their own. A page token is a row key."""
+    pace = Pace()
+    for name in table.keys_after("groups", after):
+        group = table.groups[name]
+        message = describe_group(name, group) if has_own_controls(group) else None
+        yield _PageElement(table.row_key("groups", name).hex(), message)
+        if pace.add(keys=_KEYS_PER_DECODED_ROW):
+            yield _PAUSE
 
 
 def _timer_elements(rows: Group, shift: float, page_token: str, count: int) -> _Elements:
@@ -499,7 +538,7 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     name = shorten(timer.name)
     arguments, are_arguments_cut = preview_json(timer.arguments)
     # A timer may be due after the last date that can be displayed.
-    due_unix_ms = min((timer.due - shift) * 1000, _DUE_UNIX_MS_MAX)
+    due_unix_ms = min((timer.due - shift) * 1000, UNIX_MS_MAX)
     return rpc.InspectedTimer(
         name=name,
         due_unix_ms=round(due_unix_ms),

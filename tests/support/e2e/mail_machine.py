@@ -16,6 +16,11 @@ class Mail(tercet.StateMachine):
         self.outbox.add(key, text, label=label, delay=delay)
 
     @tercet.command
+    def send_many(self, first: int, count: int, group: str) -> None:
+        for key in range(first, first + count):
+            self.outbox.add(key, "News", group=group)
+
+    @tercet.command
     def bounce(self, key: int, error: str) -> None:
         self.outbox.fail(key, error)
 

@@ -82,7 +82,7 @@ EXEMPT = {
     "only in memory": "core/raft/log core/raft/state",
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
-        net/statemachine/admin/preview""",
+        net/statemachine/admin/job_descriptions net/statemachine/admin/preview""",
 }
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {

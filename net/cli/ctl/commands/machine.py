@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -15,7 +15,8 @@ from ..blocking_client import call_once
 from ..context import Context
 from ..output import write, write_error
 from ..printers.printer import unsupported
-from .call import parse_argument
+
+INSPECT: Final = "/tercetpb.Machines/Inspect"
 
 
 def show(context: Context) -> None:
@@ -120,6 +121,7 @@ def _job_table_document(table: rpc.InspectedJobTable) -> dict[str, Any]:
     ]
     return {
         **_job_counts(table),
+        "is_paused": table.is_paused,
         "unserved_labels": list(table.unserved_labels),
         "cancelled": table.cancelled,
         "oldest_cancelled": oldest_cancelled,
@@ -137,6 +139,8 @@ def _job_warnings(table: rpc.InspectedJobTable) -> list[str]:
         for label in table.unserved_labels
     ]
     warnings = [f"Warning: no worker can take the ready jobs {kind}" for kind in kinds]
+    if table.is_paused:
+        warnings.insert(0, "Warning: the job table is paused")
     for attempt in table.oldest_cancelled:
         age = timedelta(seconds=max(0, round(time.time() - attempt.since_unix_ms / 1000)))
         warnings.append(
@@ -149,28 +153,64 @@ def _job_warnings(table: rpc.InspectedJobTable) -> list[str]:
 
 
 def jobs(context: Context) -> None:
-    """Run ``machine jobs NAME FIELD``."""
-    context.require(
-        len(context.arguments) == 2, "machine jobs needs NAME FIELD; 'machine show NAME' lists the fields"
-    )
-    response = _inspect(
-        context,
-        part=rpc.InspectRequest.JOBS,
-        field=context.arguments[1],
-        job_state=context.text("state"),
-        prefix=context.text("prefix"),
+    """Run ``machine jobs NAME FIELD``. If ``--prefix`` selects exactly one job, also explain it."""
+    group = selected_group(context)
+    response = _inspect_job_table(
+        context, "jobs", job_state=context.text("state"), job_group=group, prefix=context.text("prefix")
     )
     field = response.fields[0]
-    if not is_json(context) and context.text("state") in ("", "ready", "running"):
-        for warning in _job_warnings(field.job_table):
-            write_error(f"{warning}\n")
-    document = {**_field_document(field), "jobs": [_job_document(job) for job in response.jobs]}
+    # During a rolling upgrade, an older member lists the jobs of all groups.
+    listed = [job for job in response.jobs if group in ("", job.group)]
+    document = {**_field_document(field), "jobs": [_job_document(job) for job in listed]}
     now = time.time()
-    _print_page(context, response, document, [_job_line(job, now) for job in response.jobs])
+    lines = [_job_line(job, now) for job in listed]
+    is_search = context.text("prefix") and not (group or context.text("after") or response.next)
+    warnings = []
+    if is_search and len(listed) == 1:
+        lines += _explanation_lines(response)
+        document["able_worker_count"] = response.able_worker_count
+        document["able_workers"] = [_worker_document(worker) for worker in response.workers]
+    elif is_search and not listed:
+        warnings = ["There is no such job. It has finished, was deleted, or was never added."]
+    elif context.text("state") in ("", "ready", "running"):
+        warnings = _job_warnings(field.job_table)
+    if not is_json(context):
+        write_error("".join(f"{warning}\n" for warning in warnings))
+    _print_page(context, response, document, lines)
+
+
+def selected_group(context: Context) -> str:
+    """Return ``--group``, or "" if it is not given. Raises ``Failure`` if it is empty."""
+    # An unset variable in a script must not select the whole table.
+    is_empty = "group" in context.given and not context.text("group")
+    context.require(not is_empty, "--group is empty: name a group, or omit the flag for the whole table")
+    return context.text("group")
+
+
+def _inspect_job_table(context: Context, command: str, **selection: Any) -> rpc.InspectResponse:
+    """Request a page for the subcommand "jobs", "workers" or "groups"."""
+    context.require(
+        len(context.arguments) == 2,
+        f"machine {command} needs NAME FIELD; 'machine show NAME' lists the fields",
+    )
+    return _inspect(context, part=command.upper(), field=context.arguments[1], **selection)
+
+
+def _explanation_lines(response: rpc.InspectResponse) -> list[str]:
+    """Return why the only job of a response is not running, and which workers could take it."""
+    explanation = response.jobs[0].explanation
+    if not explanation:
+        return []
+    return [
+        f"  {explanation}",
+        f"  Workers that could take it: {response.able_worker_count}",
+        *(f"    {_worker_line(worker)}" for worker in response.workers),
+    ]
 
 
 def _job_details(job: rpc.InspectedJob) -> dict[str, Any]:
-    return {name: getattr(job, name) for name in ("attempts", "node", "priority", "group", "label", "error")}
+    names = ("attempts", "postponements", "runs_again", "node", "priority", "group", "label", "error")
+    return {name: getattr(job, name) for name in names}
 
 
 def _job_document(job: rpc.InspectedJob) -> dict[str, Any]:
@@ -179,50 +219,91 @@ def _job_document(job: rpc.InspectedJob) -> dict[str, Any]:
         **_item_document(job.item),
         "state": job.state,
         "since": job.since_unix_ms / 1000,
+        "waits_for": job.waits_for or None,
+        "explanation": job.explanation,
+        "blocker": json.loads(job.blocker or "null"),
         **_job_details(job),
     }
 
 
 def _job_line(job: rpc.InspectedJob, now: float) -> str:
-    """Return a job's key, state and age, followed by those details that it has."""
+    """Return a job's key, state, age and obstacle, followed by those details that it has."""
     age = round(now - job.since_unix_ms / 1000)
     if job.state == "scheduled":
         line = f"{job.item.key}  scheduled, due in {timedelta(seconds=max(0, -age))}"
     else:
         line = f"{job.item.key}  {job.state} for {timedelta(seconds=max(0, age))}"
-    # JSON escapes the control characters that an error may contain.
-    details = [f"{name}: {json.dumps(value)}" for name, value in _job_details(job).items() if value]
-    return f"{line}  ({', '.join(details)})" if details else line
+    if job.waits_for:
+        line += f", waits for: {job.waits_for}"
+    if job.blocker:
+        line += f", behind job {job.blocker}"
+    return _with_details(line, {name: value for name, value in _job_details(job).items() if value})
 
 
-def retry_job(context: Context) -> None:
-    """Run ``machine retry-job NAME FIELD KEY...``."""
-    _change_jobs(context, "retry")
+def _with_details(line: str, details: dict[str, Any]) -> str:
+    # JSON escapes the control characters that an error or a name may contain.
+    text = ", ".join(f"{name}: {json.dumps(value)}" for name, value in details.items())
+    return f"{line}  ({text})" if text else line
 
 
-def delete_job(context: Context) -> None:
-    """Run ``machine delete-job NAME FIELD KEY...``."""
-    _change_jobs(context, "delete")
+def workers(context: Context) -> None:
+    """Run ``machine workers NAME FIELD``."""
+    response = _inspect_job_table(context, "workers")
+    document = {"workers": [_worker_document(worker) for worker in response.workers]}
+    _print_page(context, response, document, [_worker_line(worker) for worker in response.workers])
 
 
-def _change_jobs(context: Context, method: str) -> None:
-    """Call a method of a job table for each key. Raise ``RpcRejected`` if some jobs are unchanged."""
-    context.require(
-        len(context.arguments) > 2,
-        f"machine {method}-job needs NAME FIELD KEY...; 'machine jobs' lists the keys",
+def _worker_document(worker: rpc.InspectedWorker) -> dict[str, Any]:
+    return {
+        "node": worker.node,
+        "lease": f"{worker.lease:016x}",
+        "slots": worker.slots,
+        "busy": worker.busy,
+        "labels": list(worker.labels),
+        "failures": worker.failures,
+    }
+
+
+def _worker_line(worker: rpc.InspectedWorker) -> str:
+    load = (
+        f"{worker.busy} of {worker.slots} slots busy"
+        if worker.slots
+        else f"takes no jobs, runs {worker.busy}"
     )
-    as_json = is_json(context)
-    machine, field, *keys = context.arguments
-    arguments = [json.dumps([parse_argument(key)]) for key in keys]
-    request = rpc.CallManyRequest(
-        calls=[rpc.Calls(machine=machine, method=f"{field}.{method}", arguments=arguments)]
-    )
-    response = call_once(context.settings(), "/tercetpb.Machines/CallMany", request, rpc.CallManyResponse)
-    failures = response.groups[0].failures
-    if failures:
-        text = f"{len(failures)} of {len(keys)} jobs are unchanged: {failures[0].message}"
-        raise RpcRejected(Status(failures[0].code), text)
-    write("{}\n" if as_json else "OK\n")
+    details = {"labels": list(worker.labels), "consecutive failures": worker.failures}
+    line = f"{json.dumps(worker.node)}  {load}"
+    return _with_details(line, {name: value for name, value in details.items() if value})
+
+
+def groups(context: Context) -> None:
+    """Run ``machine groups NAME FIELD``."""
+    response = _inspect_job_table(context, "groups")
+    document = {"groups": [_group_document(group) for group in response.groups]}
+    _print_page(context, response, document, [_group_line(group) for group in response.groups])
+
+
+def _group_document(group: rpc.InspectedGroup) -> dict[str, Any]:
+    """Return a group for ``-w json``. Its limit and its rate are None if those of the table apply."""
+    return {
+        "name": group.name,
+        "is_paused": group.is_paused,
+        "limit": group.limit if group.has_limit else None,
+        "rate": float(group.rate) if group.rate else None,
+        "jobs": group.jobs,
+        "busy": group.busy,
+    }
+
+
+def _group_line(group: rpc.InspectedGroup) -> str:
+    controls = []
+    if group.is_paused:
+        controls.append("paused")
+    if group.has_limit:
+        controls.append(f"limit {group.limit}")
+    if group.rate:
+        controls.append(f"rate {group.rate}/s")
+    line = f"{json.dumps(group.name)}  {', '.join(controls)}"
+    return _with_details(line, {"jobs": group.jobs, "busy": group.busy})
 
 
 def timers(context: Context) -> None:
@@ -331,7 +412,7 @@ def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
     after = context.text("after")
     context.require(1 <= limit <= 1000, f"--limit must be 1 to 1000, got {limit}; continue with --after")
     request = rpc.InspectRequest(machine=context.arguments[0], limit=limit, after=after, **selection)
-    return call_once(context.settings(), "/tercetpb.Machines/Inspect", request, rpc.InspectResponse)
+    return call_once(context.settings(), INSPECT, request, rpc.InspectResponse)
 
 
 def _print_page(

@@ -13,6 +13,15 @@ _PAGING: Final = (
     Flag("limit", "int", 100, "maximum number of results, 1 to 1000"),
 )
 _PREFIX: Final = text_flag("prefix", 'a whole key, as 17, or the first parts of tuple keys, as ["ann"]')
+_JOB_SELECTION: Final = (
+    text_flag("group", "only the jobs of this group"),
+    text_flag("state", "only scheduled, ready, running or failed jobs"),
+)
+_PAUSED_GROUP: Final = text_flag("group", "this group instead of the whole table")
+_BULK: Final = (
+    "Keys are JSON, as 'machine jobs' shows them. Without keys, changes all jobs that 'machine jobs' lists\n"
+    "for the same --state and --group, except those whose state changes meanwhile, and prints their count."
+)
 _REPLACE: Final = bool_flag("replace", "first delete the data that the target name already has")
 
 MACHINE: Final = Command(
@@ -39,34 +48,84 @@ MACHINE: Final = Command(
         ),
         Command(
             "jobs <name> <field>",
-            "Lists the jobs of a job table",
+            "Lists the jobs of a job table, or explains why one is not running",
             "commands.machine:jobs",
             long=(
-                "Lists jobs with their states, ages, attempts, nodes and last errors. -w json adds their\n"
-                "values. 'machine show' counts the jobs in each state.\n\n"
+                "Lists jobs with their states, ages, obstacles, attempts, nodes and last errors. -w json\n"
+                "adds their values. If --prefix selects one job, also explains why it is not running, and\n"
+                "lists the workers that could take it. 'machine show' counts the jobs in each state.\n\n"
                 "$ machine jobs shop parcels --state failed\n$ machine jobs shop parcels --prefix 17"
             ),
-            flags=(*_PAGING, _PREFIX, text_flag("state", "only scheduled, ready, running or failed jobs")),
+            flags=(*_PAGING, _PREFIX, *_JOB_SELECTION),
             is_ours=True,
         ),
         Command(
-            "retry-job <name> <field> <key>...",
-            "Makes failed or scheduled jobs ready now",
-            "commands.machine:retry_job",
+            "workers <name> <field>", "Lists the workers of a job table", "commands.machine:workers",
+            flags=_PAGING, is_ours=True,
+        ),
+        Command(
+            "groups <name> <field>",
+            "Lists the groups of a job table that are paused, or have their own limit or rate",
+            "commands.machine:groups",
+            flags=_PAGING,
+            is_ours=True,
+        ),
+        Command(
+            "pause-jobs <name> <field>",
+            "Pauses a job table, or one of its groups",
+            "commands.machine_jobs:pause_jobs",
             long=(
-                "Makes jobs that are not running ready now, with a new series of attempts. Keys are JSON,\n"
-                "as 'machine jobs' shows them. Requires write permission on machine/NAME/FIELD.retry."
+                "Starts no further job until 'machine resume-jobs'. Running tasks continue, and commands\n"
+                "can still add jobs. Requires write permission on machine/NAME/FIELD.pause."
             ),
+            flags=(_PAUSED_GROUP,),
             is_ours=True,
         ),
         Command(
-            "delete-job <name> <field> <key>...",
+            "resume-jobs <name> <field>",
+            "Ends the pause of a job table, or of one of its groups",
+            "commands.machine_jobs:resume_jobs",
+            long=(
+                "Ends the pause of a job table, or of one group. Each leaves the other as it is.\n"
+                "Requires write permission on machine/NAME/FIELD.resume."
+            ),
+            flags=(_PAUSED_GROUP,),
+            is_ours=True,
+        ),
+        Command(
+            "retry-job <name> <field> [<key>...]",
+            "Makes jobs ready now, with a new series of attempts",
+            "commands.machine_jobs:retry_job",
+            long=(
+                "Makes jobs ready now, with a new series of attempts. Running jobs need --state running,\n"
+                "which cancels their tasks. Requires write permission on machine/NAME/FIELD.retry.\n\n"
+                f"{_BULK}\n\n"
+                "$ machine retry-job shop parcels --state failed\n"
+                "$ machine retry-job shop parcels 17 --state running"
+            ),
+            flags=_JOB_SELECTION,
+            is_ours=True,
+        ),
+        Command(
+            "fail-job <name> <field> [<key>...]",
+            "Marks jobs as failed, and cancels their tasks",
+            "commands.machine_jobs:fail_job",
+            long=(
+                "Marks jobs as failed, and cancels their tasks. The table's on_failure then runs for each.\n"
+                f"Requires write permission on machine/NAME/FIELD.fail.\n\n{_BULK}"
+            ),
+            flags=_JOB_SELECTION,
+            is_ours=True,
+        ),
+        Command(
+            "delete-job <name> <field> [<key>...]",
             "Deletes jobs, and cancels their tasks",
-            "commands.machine:delete_job",
+            "commands.machine_jobs:delete_job",
             long=(
-                "Deletes jobs in any state, and cancels their tasks. Keys are JSON, as 'machine jobs'\n"
-                "shows them. Requires write permission on machine/NAME/FIELD.delete."
+                "Deletes jobs in any state, and cancels their tasks. This cannot be undone.\n"
+                f"Requires write permission on machine/NAME/FIELD.delete.\n\n{_BULK}"
             ),
+            flags=_JOB_SELECTION,
             is_ours=True,
         ),
         Command(
