@@ -184,6 +184,43 @@ def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, 
 
 
 @pytest.mark.needs("chromium")
+def test_console_finds_and_explains_a_job(cluster: Cluster, tmp_path: Path) -> None:
+    member = cluster.members[0]
+    call_mail(member, "outbox.join", int(call(member, "lease/grant", TTL=3600)["ID"]), "spare", 1, [])
+    call_mail(member, "send_many", 10, 2, "<b>ann</b>")
+    with Browser(tmp_path / "profile") as page:
+
+        def find(key: str) -> None:
+            page.evaluate("document.querySelector('input[name=key]').select()")
+            page.type(key)
+            page.press("Enter")
+
+        visit(page, member, "machines")
+        find("eleven")
+        expect_text(page, "a prefix is a whole key")
+        find("99")
+        expect_text(page, "There is no such job")
+        find("11")
+        expect_text(page, 'Its group "<b>ann</b>" is held up by the job 10.')
+        expect_text(page, "Workers that could take it: 2")
+        assert page.evaluate("location.hash") == "#machines?name=mail&table=outbox&key=11"
+        page.emulate(390, 900)
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390
+        page.evaluate("document.querySelector('.job-report a').click()")
+        expect_text(page, "It is running.")
+
+        call_mail(member, "outbox.pause", "<b>ann</b>")
+        visit(page, cluster.members[1], "machines?name=mail&table=outbox&key=11")
+        expect_text(page, 'Its group "<b>ann</b>" is paused.')
+        allow_changes(page)
+        click(page, "Resume group")
+        expect_text(page, "is held up")
+        click(page, "Pause table")
+        expect_text(page, "The job table is paused.")
+        assert page.evaluate("problems") == []
+
+
+@pytest.mark.needs("chromium")
 def test_console_confirms_the_deletion_of_a_string_key_without_its_quotes(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path, 1, flags=["--enable-ui", *DIGEST_FLAGS]) as cluster,

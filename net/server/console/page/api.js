@@ -8,6 +8,8 @@ const TIMEOUT_MS = 10_000;
 const BODY_TIMEOUT_MS = 60_000;
 
 // gRPC status codes.
+export const INVALID_ARGUMENT = 3;
+export const NOT_FOUND = 5;
 export const PERMISSION_DENIED = 7;
 export const OUT_OF_RANGE = 11;
 export const UNAVAILABLE = 14;

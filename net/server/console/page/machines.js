@@ -1,18 +1,29 @@
 // User state machines: fields, jobs, timers and events, from the Inspect RPC.
-// Its URL is `#machines?name=NAME`.
+// Its URL is `#machines?name=NAME`, to which jobs.js adds parameters.
 
-import { call, callWithLeader, PERMISSION_DENIED } from "./api.js";
+import { call, callWithLeader, INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED } from "./api.js";
 import { encodeText } from "./bytes.js";
 import { button, h, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
 import { plural, size } from "./format.js";
-import { JOB_COLUMNS, jobCells, jobTableSummary } from "./jobs.js";
+import {
+  currentJobChoice,
+  GROUP_COLUMNS,
+  groupCells,
+  JOB_COLUMNS,
+  jobCells,
+  jobReport,
+  jobTableSummary,
+  WORKER_COLUMNS,
+  workerCells,
+} from "./jobs.js";
 import { currentRoute, linkTo } from "./route.js";
 import { refresh } from "./screen.js";
 import { openStore, readIfChanged } from "./store.js";
 
 const POLL_MS = 2000;
 const PAGE_SIZE = 10;
+const NO_SUCH_JOB = "There is no such job. It has finished, was deleted, or was never added.";
 
 function timerCells(timer) {
   const time = new Date(Number(timer.due_unix_ms ?? 0)).toLocaleString();
@@ -43,13 +54,44 @@ function machineButton(machine, chosen) {
   return button(machine.name, choose, { class: isChosen && "main", "aria-pressed": String(isChosen) });
 }
 
+function section(title, pager, content) {
+  return h(
+    "section",
+    { class: "panel machine-part", "data-part": title },
+    h("div", { class: "row between" }, h("h2", {}, title), pager),
+    content,
+  );
+}
+
+/** Return a result of `currentJobChoice`, with the pages of its jobs, workers and groups. */
+async function inspectJobTable({ field, state, key }, read) {
+  // The URL may name anything, and an older member lists neither workers nor groups.
+  async function readOrExplain(part, selection) {
+    try {
+      return await read(part, { part: part.toUpperCase(), field, ...selection });
+    } catch (error) {
+      if (error.needsLogin || ![INVALID_ARGUMENT, NOT_FOUND].includes(error.code)) throw error;
+      return { problem: error.message };
+    }
+  }
+  const selection = key ? { prefix: key } : { job_state: state };
+  return {
+    field,
+    state,
+    key,
+    jobs: key || state ? await readOrExplain("jobs", selection) : null,
+    workers: await readOrExplain("workers"),
+    groups: await readOrExplain("groups"),
+  };
+}
+
 class MachinesView {
   /** The name of the state machine to which the other fields refer. */
   #machine = "";
   /** The table whose items are shown; "" for none. */
   #field = "";
-  /** If that is a job table, the state whose jobs are shown; otherwise "". */
-  #jobState = "";
+  /** The result of `currentJobChoice` to which the tokens refer. */
+  #jobChoice = null;
   /** For each part, the tokens of the pages after the first, up to the one that is shown. */
   #tokens = {};
 
@@ -63,10 +105,16 @@ class MachinesView {
     if (chosen.name !== this.#machine) {
       this.#machine = chosen.name;
       this.#field = "";
-      this.#jobState = "";
-      this.#tokens = { fields: [], items: [], jobs: [], timers: [], events: [] };
+      this.#jobChoice = null;
+      this.#tokens = { fields: [], items: [], timers: [], events: [] };
     }
-    const choice = [this.#machine, this.#field, this.#jobState, this.#tokens];
+    const jobChoice = currentJobChoice();
+    if (JSON.stringify(jobChoice) !== JSON.stringify(this.#jobChoice)) {
+      this.#jobChoice = jobChoice;
+      Object.assign(this.#tokens, { jobs: [], workers: [], groups: [] });
+      if (jobChoice.key) scrollTo(0, 0); // its panel is the first, but its link may be far below
+    }
+    const choice = [this.#machine, this.#field, jobChoice, this.#tokens];
     const reading = await readIfChanged(store, previous?.reading, choice, () => this.#inspect(store));
     // Without a quorum the jobs may have ended, so their ages stop growing.
     const now = store.isCurrent ? Date.now() : previous.now;
@@ -77,7 +125,6 @@ class MachinesView {
   async #inspect(store) {
     if (!store.isCurrent) throw new Error("reading a state machine needs a quorum");
     const field = this.#field;
-    const jobState = this.#jobState;
     const read = async (part, fields) => {
       const tokens = this.#tokens[part];
       const message = { machine: this.#machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
@@ -86,10 +133,9 @@ class MachinesView {
     try {
       return {
         field,
-        jobState,
         fields: await read("fields", {}),
-        items: field && !jobState ? await read("items", { field }) : null,
-        jobs: jobState ? await read("jobs", { part: "JOBS", field, job_state: jobState }) : null,
+        items: field ? await read("items", { field }) : null,
+        jobTable: this.#jobChoice.field ? await inspectJobTable(this.#jobChoice, read) : null,
         timers: await read("timers", { part: "TIMERS" }),
         events: await read("events", { part: "EVENTS" }),
       };
@@ -127,41 +173,52 @@ class MachinesView {
       const requirement = `read permission on the prefix machine/${machine.name}/`;
       return h("p", { class: "alarm" }, `Permission denied: this view requires ${requirement}`);
     }
-    const { field, jobState, fields, items, jobs, timers, events } = pages;
-    const cellsOfJob = (job) => jobCells(machine.name, field, job, now);
+    const { field, fields, items, jobTable, timers, events } = pages;
+    const jobPanel = jobTable && this.#jobPanel(machine.name, jobTable, now);
     return [
       totalsOf(fields),
-      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row, pages, now)),
+      jobTable?.key ? jobPanel : null,
+      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(machine.name, row, now)),
       items && this.#panel(`Items of ${field}`, items, ["Key", "Value"], (item) => [item.key, item.value]),
-      jobs && this.#panel(`Jobs of ${field}: ${jobState}`, jobs, JOB_COLUMNS, cellsOfJob),
+      jobTable?.key ? null : jobPanel,
+      jobTable && this.#workerAndGroupPanels(machine.name, jobTable),
       this.#panel("Pending timers", timers, ["Due", "Name", "Command"], timerCells),
       this.#panel("Recent events", events, ["Number", "Event"], eventCells),
     ];
   }
 
-  #fieldCells(field, pages, now) {
+  /** Return the panel with the jobs that the URL selects; null if it selects none. */
+  #jobPanel(machine, { field, state, key, jobs }, now) {
+    if (!jobs) return null;
+    const title = key ? `Job ${key} of ${field}` : `Jobs of ${field}: ${state}`;
+    const found = jobs.jobs?.length ?? 0;
+    const isComplete = !jobs.problem && !jobs.next && !jobs.tokens.length;
+    if (key && isComplete && found === 0) return section(title, null, note(NO_SUCH_JOB));
+    if (key && isComplete && found === 1) {
+      const report = h("div", { class: "job-report" }, jobReport(machine, field, jobs, now));
+      return section(`Job ${jobs.jobs[0].item.key} of ${field}`, null, report);
+    }
+    return this.#panel(title, jobs, JOB_COLUMNS, (job) => jobCells(machine, field, job, now));
+  }
+
+  #workerAndGroupPanels(machine, { field, workers, groups }) {
+    const cellsOfGroup = (group) => groupCells(machine, field, group);
+    return [
+      this.#panel(`Workers of ${field}`, workers, WORKER_COLUMNS, workerCells),
+      this.#panel(`Paused or limited groups of ${field}`, groups, GROUP_COLUMNS, cellsOfGroup),
+    ];
+  }
+
+  #fieldCells(machine, field, now) {
     const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
     if (!field.is_table) return [name, field.value];
-    if (field.job_table) {
-      const chosenState = field.name === pages.field ? pages.jobState : "";
-      return [
-        name,
-        jobTableSummary(field.job_table, now, chosenState, (state) => this.#showJobs(field.name, state)),
-      ];
-    }
+    if (field.job_table) return [name, jobTableSummary(machine, field.name, field.job_table, now)];
     return [name, button(plural(field.item_count ?? 0, "item"), () => this.#showItems(field.name))];
   }
 
   #showItems(field) {
     this.#field = field;
-    this.#jobState = "";
     this.#turnTo("items", []);
-  }
-
-  #showJobs(field, state) {
-    this.#field = field;
-    this.#jobState = state;
-    this.#turnTo("jobs", []);
   }
 
   #turnTo(part, tokens) {
@@ -183,17 +240,14 @@ class MachinesView {
   }
 
   #panel(title, page, columns, cellsOf) {
+    if (page.problem) return section(title, null, h("p", { class: "alarm" }, page.problem));
     const rows = (page[page.part] ?? []).map((row) => {
       const cells = cellsOf(row).map((cell) => h("td", { class: "mono" }, h("div", {}, cell)));
       return h("tr", {}, cells);
     });
-    const empty = note(page.tokens.length ? "No more." : "None.");
-    return h(
-      "section",
-      { class: "panel machine-part", "data-part": title },
-      h("div", { class: "row between" }, h("h2", {}, title), this.#pager(page)),
-      rows.length ? table(columns, rows) : empty,
-    );
+    let empty = page.tokens.length ? "No more." : "None.";
+    if (page.next) empty = "None so far. Select Next to search further.";
+    return section(title, this.#pager(page), rows.length ? table(columns, rows) : note(empty));
   }
 }
 
