@@ -76,6 +76,7 @@ nav:
       - Replicated state machines: state-machines.md
       - Embed a member: embed.md
       - Run background jobs: jobs.md
+      - Control when jobs run: job-controls.md
       - Spread work: spread.md
       - Retries, errors and events: state-machine-features.md
       - Recipes for a service: state-machine-recipes.md

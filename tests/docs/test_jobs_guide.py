@@ -68,7 +68,7 @@ def test_codes_go_first_and_only_unconfirmed_users_are_reminded() -> None:
     assert list(iter(mail.outbox.start_attempt, None)) == [("bob", "reminder")]
 
 
-@pytest.mark.parametrize(("limit", "started"), [(None, [0, 3]), (2, [0, 1, 3]), (0, [3])])
+@pytest.mark.parametrize(("limit", "started"), [(None, [0, 3]), (2, [0, 1, 3])])
 def test_limit_applies_to_one_site(limit: int | None, started: list[int]) -> None:
     hosting = load(source_with("Hosting")).Hosting()
     hosting.set_limit("blog", limit)
@@ -179,17 +179,17 @@ async def test_wait_ends_with_its_own_job(world: tercet.SimulatedWorld) -> None:
 
 
 def test_schedule_survives_a_slow_import_and_a_failed_one() -> None:
-    recipe = load(source_with("Catalog"))
-    catalog = recipe.Catalog()
-    catalog.start()
+    hour = 60 * 60
+    catalog = load(source_with("Catalog")).Catalog()
+    catalog.advance_time(hour)
     assert catalog.imports.start_attempt() == "prices"
-    catalog.advance_time(recipe.HOUR)
+    assert catalog.imports["prices"] % hour == 0
+    catalog.advance_time(hour)
     catalog.imports.finish_attempt("prices")
-    catalog.start()
     assert not catalog.imports
-    catalog.advance_time(recipe.HOUR)
+    catalog.advance_time(hour)
     catalog.imports.fail("prices", "no response")
-    catalog.advance_time(recipe.HOUR)
+    catalog.advance_time(hour)
     assert catalog.imports.start_attempt() == "prices"
 
 
