@@ -1,6 +1,6 @@
 """Which ready jobs are next: the heads of the queues, the turns of lines, and the offers of groups.
 
-With ``fair=True``, each start draws a *turn* for its line from the counter of arrivals, and no job of the
+With ``fair=True``, each start draws a turn for its line from the counter of arrivals, and no job of the
 line counts as older than that. Lines thus take turns, although only the first job of each is looked at.
 """
 
