@@ -1,6 +1,6 @@
 """The part of the life cycle (``core.lifecycle``) that replaces a damaged voter without a person.
 
-In a *repair*, the node requests its own removal. Once that is final, it moves its data aside, and joins as an
+In a repair, the node requests its own removal. Once that is final, it moves its data aside, and joins as an
 empty node. ``net.membership.lifecycle.repair`` executes the decisions.
 
 Invariants:

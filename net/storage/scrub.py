@@ -1,4 +1,4 @@
-"""The *scrub*: verify the backend while the member runs, as ZFS and TigerBeetle do.
+"""The scrub: verify the backend while the member runs, as ZFS and TigerBeetle do.
 
 Without it, damage to rows that no request reads would accumulate until a power cut makes all members find it
 at once. A scrub verifies a view, and then compares the file with the disk, because views read only the page
