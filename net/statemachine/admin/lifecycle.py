@@ -286,7 +286,7 @@ class Lifecycle:
         """
         # ``NOT_EXPORTED`` names internal groups, such as indexes. Subscriptions prove no use either: a
         # consumer that is deployed with a renamed class subscribes before any command has run. Nor does the
-        # header of a job table, in which the leader plans the periodic jobs at once.
+        # header of a job table, in which the leader plans the periodic jobs immediately.
         return [
             group
             for group in self._nonempty_groups(name)

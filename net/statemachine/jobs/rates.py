@@ -54,7 +54,7 @@ def update_throttled(rows: JobRows[Any], name: str, group: GroupRow, now: float)
         group.throttled_until = None
     if group.next_start is None:
         return
-    # If an empty group forgot its last start at once, jobs that arrive one by one would have no rate.
+    # If an empty group forgot its last start, jobs that arrive one by one would have no rate.
     until = group.next_start if group.jobs_by_label else group.next_start + BURST_SECONDS
     if until > now:
         group.throttled_until = until
@@ -74,7 +74,7 @@ def seconds_until_unthrottled(rows: JobRows[Any], now: float) -> float:
 def late_tokens(rows: JobRows[Any], options: JobOptions, jobs: Mapping[int, JobRow]) -> list[int]:
     """Return the attempts that a worker must hand back, among those that it fetches together.
 
-    The leader keeps assigning jobs to a worker that is reconnecting. Starting all of them at once would
+    The leader keeps assigning jobs to a worker that is reconnecting. Starting all of them together would
     exceed their rate. The newest attempt is never late, so that a slow worker still makes progress.
 
     Args:
