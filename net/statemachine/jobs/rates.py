@@ -75,21 +75,22 @@ def late_tokens(rows: JobRows[Any], options: JobOptions, jobs: Mapping[int, JobR
     """Return the attempts that a worker must hand back, among those that it fetches together.
 
     The leader keeps assigning jobs to a worker that is reconnecting. Starting all of them together would
-    exceed their rate. The newest attempt is never late, so that a slow worker still makes progress.
+    exceed their rate. The worker keeps the oldest ones: a job that it hands back is the first to be assigned
+    again, so a slow worker that kept the newest ones would never start it.
 
     Args:
         jobs: The running jobs, by token.
     """
-    newest_in_table = -inf
-    newest_by_group: dict[str, float] = {}
+    oldest_in_table = inf
+    oldest_by_group: dict[str, float] = {}
     late = []
-    for token in sorted(jobs, reverse=True):
+    for token in sorted(jobs):
         job = jobs[token]
-        newest_in_table = max(newest_in_table, job.since)
-        if options.rate and newest_in_table - job.since > LATE_SECONDS:
+        oldest_in_table = min(oldest_in_table, job.since)
+        if options.rate and job.since - oldest_in_table > LATE_SECONDS:
             late.append(token)
         elif job.group:
-            newest = newest_by_group.setdefault(job.group, job.since)
-            if newest - job.since > LATE_SECONDS and rate_of(rows.groups[job.group], options):
+            oldest = oldest_by_group.setdefault(job.group, job.since)
+            if job.since - oldest > LATE_SECONDS and rate_of(rows.groups[job.group], options):
                 late.append(token)
     return late
