@@ -60,7 +60,9 @@ class FakeMember:
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         self.subscribers: list[Callable[[Sequence[Any], int], None]] = []
-        self.fitness = idle_replica().fitness
+        replica = idle_replica()
+        self.fitness = replica.fitness
+        self.integrity = replica.integrity
         self.read_error: RpcError | None = None
         self.remote_leader: Callable[[str, bytes], Awaitable[bytes]] | None = None  # a remote leader
         self.proposed: list[int] = []
