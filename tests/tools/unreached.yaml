@@ -187,10 +187,10 @@ net/statemachine/calls/idempotency.py:
 net/statemachine/admin/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/jobs/scheduler.py:
-  Scheduler._apply_group_limit: No workload changes the options of a job table.
+  Scheduler._apply_options: No workload changes the options of a job table.
   Scheduler._remember_failures: The workload has fewer than 100 nodes.
 net/statemachine/jobs/stored.py:
-  _Layout.__init__: Only a job table that an earlier build has stored has stamps in these parts.
+  _Layout.__init__: Only a job table that an earlier build has stored lacks some parts.
 net/statemachine/jobs/transfer.py:
   why_unreadable: The workers of the workload have the active class. test_progress.py draws other ones.
   _without_enum_values: The jobs of the workload have no enum and no union.
