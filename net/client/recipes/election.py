@@ -55,7 +55,7 @@ class Election(Generic[AnyStr]):
 
     def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
-        self._queue = WaitQueue(client, name)
+        self._queue = WaitQueue(client, name, "election")
         self._read: Reader[AnyStr] = reader_of(name)
 
     @asynccontextmanager
