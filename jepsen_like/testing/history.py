@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import inspect
 import random
-import re
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
@@ -52,6 +51,7 @@ from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, State, register_st
 from ..checkers.verdict import Budget, Limits, Verdict
 from ..history.format import History as RecordedHistory
 from ..history.format import Operation, Outcome, Term
+from .read_values import WORD, excluded_writers
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -73,7 +73,6 @@ _CACHED_COPIERS = 16
 #: The pairs of a state and a call that ``has_dependent_call`` tries, besides two for each call.
 _DEPENDENCE_ATTEMPTS_MAX = 20_000
 _NO_DEPENDENT_CALL = "no successful call depends on a change of the model's state"
-_WORD = re.compile(r"[\w.:/-]+")
 #: The number of arguments of each operation of a register.
 _REGISTER_ARGUMENT_COUNTS = {"read": 0, "write": 1, "cas": 2}
 
@@ -327,7 +326,8 @@ class History:
         # An exception in the model rules out an order, so a bug in the model can look like a violation.
         if model.last_error:
             notes.append(f"In some order, the model raised {model.last_error}")
-        calls = [*self._calls_of(conflicting), *_rejected_writers(self._calls, unexplained)]
+        writers = [self._calls[index] for index in excluded_writers(self._calls, unexplained)]
+        calls = [*self._calls_of(conflicting), *writers]
         return _report_violation(model.name, sorted(calls, key=lambda call: call.invoke), notes)
 
     def _calls_of(self, operations: Iterable[Operation]) -> list[_Call]:
@@ -359,15 +359,6 @@ def _report_violation(model: str, conflicting: list[_Call], notes: list[str]) ->
     return PropertyViolation("linearizability", "\n".join(lines))
 
 
-def _rejected_writers(calls: list[_Call], reader: _Call) -> list[_Call]:
-    """Return the last rejected calls before ``reader`` returned whose arguments occur in its result."""
-    assert reader.returned is not None
-    words = set(_WORD.findall(repr(reader.result)))
-    rejected = [call for call in calls if call.outcome == "fail" and call.invoke < reader.returned]
-    writers = [call for call in rejected if words.intersection(_WORD.findall(repr((call.args, call.kwargs))))]
-    return writers[-SHOWN_WRITES_MAX:]
-
-
 def _probable_readers(calls: list[_Call]) -> dict[int, int]:
     """Guess which calls with unknown outcomes took effect, as a hint for the search.
 
@@ -393,7 +384,7 @@ def _probable_readers(calls: list[_Call]) -> dict[int, int]:
 
 def _writers_of_result(result: object, writer_of_word: dict[str, int]) -> list[int]:
     """Return the indexes of the calls whose arguments are the only source of some word in ``result``."""
-    return [writer_of_word[word] for word in _WORD.findall(repr(result)) if word in writer_of_word]
+    return [writer_of_word[word] for word in WORD.findall(repr(result)) if word in writer_of_word]
 
 
 def _unique_argument_words(calls: list[_Call]) -> dict[str, int]:
@@ -401,7 +392,7 @@ def _unique_argument_words(calls: list[_Call]) -> dict[str, int]:
     indexes_by_word: dict[str, list[int]] = {}
     for index, call in enumerate(calls):
         arguments = repr((call.args, call.kwargs))
-        for word in set(_WORD.findall(arguments)):
+        for word in set(WORD.findall(arguments)):
             indexes_by_word.setdefault(word, []).append(index)
     return {word: indexes[0] for word, indexes in indexes_by_word.items() if len(indexes) == 1}
 

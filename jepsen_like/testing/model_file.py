@@ -22,7 +22,8 @@ from ..history.edn import Map, parse
 from ..history.format import History, Operation, Response, Term, Txn
 from ..history.timeline import describe
 from ..workloads.user import require_assertions
-from .history import _NO_DEPENDENT_CALL, _Call, _ClassModel, _probable_readers, _rejected_writers
+from .history import _NO_DEPENDENT_CALL, _Call, _ClassModel, _probable_readers
+from .read_values import excluded_writers
 
 #: These exceptions indicate a bug in the model rather than a call that it forbids.
 _MODEL_BUGS: Final = (NameError, AttributeError, TypeError, ImportError, NotImplementedError)
@@ -108,13 +109,14 @@ def _search(
     if model.last_error:
         reason += f"; in some order, the model raised {model.last_error}"
     shown = {operation.process for operation in finding.context}
-    shown.update(map(calls.index, _rejected_writers(calls, calls[finding.blocked.process])))
+    shown.update(excluded_writers(calls, calls[finding.blocked.process]))
     return Verdict(
         verdict="invalid",
         checker=model.name,
         property="linearizability",
         reason=reason,
         process=culprit.process,
+        time=culprit.returned or 0,  # the core may end later, with a write that began too late
         core=tuple(recorded[index] for index in sorted(shown)),
         checked=sum(call.returned is not None and call.returned < culprit.invoke for call in recorded),
     )
