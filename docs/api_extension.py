@@ -31,7 +31,8 @@ class PublicApi(griffe.Extension):
             for name in module.__all__
         }
         for value, entry in public.items():
-            if entry.is_attribute and callable(value):  # another function creates ``connect_sync``
+            # Another function creates ``connect_sync``, and ``UNFENCED`` has the docstring of its class.
+            if entry.is_attribute and (callable(value) or value is tercet.UNFENCED):
                 entry.docstring = griffe.Docstring(value.__doc__, parent=entry)
                 entry.labels.clear()
             if inspect.isclass(value):

@@ -43,6 +43,8 @@ def public_definitions() -> Iterator[tuple[str, Any]]:
     Unlike the objects, the source also has the overloads, and the declarations of the synchronous client.
     """
     for value in PUBLIC.values():
+        if value is tercet.UNFENCED:  # a constant
+            continue
         root = definitions(inspect.getfile(inspect.unwrap(value))).get(value.__name__)
         if root is None:
             assert value is tercet.connect_sync
