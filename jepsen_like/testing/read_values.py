@@ -38,7 +38,7 @@ class Call(Protocol):
 
 
 class _Value(NamedTuple):
-    """A word that a call has read, and the word of its arguments that says where, if there is one."""
+    """A word that a call has read, and the word of its arguments that names the key, if there is one."""
 
     word: str
     key: str | None
