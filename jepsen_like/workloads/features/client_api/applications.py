@@ -24,11 +24,13 @@ from tercet.core.errors import TercetError
 from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 from tercet.net.client.bridges.blocking_bridge import BlockingProxy
 from tercet.net.client.client import Client
+from tercet.net.client.fencing import UNFENCED
 from tercet.net.client.sync import SyncClient
 from tercet.net.common.tasks import in_background
 
 T = TypeVar("T")
 #: One round of a holder's loop, which takes about ``_STEP_SECONDS``. It may write the key that it is given.
+#: That write is unfenced, so that only the client can stop a former holder.
 Step = Callable[[Any, str], Awaitable[None]]
 
 #: A blocking body notices a loss this much later. It is far below the margin of a lease, 10% of its TTL.
@@ -120,7 +122,7 @@ async def _sleep(db: Client, key: str) -> None:
 
 async def _write_with_wait_for(db: Client, key: str) -> None:
     """Before Python 3.12, ``wait_for`` drops a cancellation that arrives together with the result."""
-    write = asyncio.ensure_future(db.put(key, ""))
+    write = asyncio.ensure_future(db.put(key, "", held=UNFENCED))
     _occupy_loop(_STEP_SECONDS)
     with suppress(TimeoutError):
         await asyncio.wait_for(write, _CALL_SECONDS)
@@ -251,7 +253,7 @@ async def _sleep_in_client(db: _AsyncSyntax, key: str) -> None:
 
 
 async def _write_and_compute(db: _AsyncSyntax, key: str) -> None:
-    db.blocking.put(key, "")
+    db.blocking.put(key, "", held=UNFENCED)
     time.sleep(_STEP_SECONDS)  # noqa: ASYNC251 - this thread has no loop
 
 
