@@ -93,7 +93,7 @@ def test_default_search_finds_a_probe_that_writes_without_held(faults: str, tmp_
         assert source.count(old) == 1
         (tmp_path / name).write_text(source.replace(old, new))
 
-    copy("monitor.py", "status, held=held", "status")
+    copy("monitor.py", "status, held=held", "status, held=tercet.UNFENCED")
     copy("test_monitor.py", "seeds=2", f"faults={faults!r}")
     (tmp_path / "conftest.py").write_text(WITHOUT_SHRINKING)
     report = run_pytest(tmp_path, "-k", "in_order")

@@ -141,7 +141,7 @@ async def test_replaced_job_gets_the_new_result_only_with_held(
     started = trio.Event()
     source = source_with("Pages")
     if not is_fenced:
-        source = source.replace(", held=held", "")
+        source = source.replace("held=held", "held=tercet.UNFENCED")
     recipe = load(source, render=render)
     async with cluster(world, recipe.Pages) as db:
         world.host("worker", run_worker, recipe)
@@ -358,9 +358,9 @@ async def test_full_database_rejects_the_writes_of_a_task_that_need_space(
     async def task(db: tercet.Client, name: str, _text: str, held: tercet.Attempt) -> None:
         with suppress(tercet.DatabaseFull):
             for number in range(100):
-                await db.put(str(number), "x" * 50_000)
+                await db.put(str(number), "x" * 50_000, held=tercet.UNFENCED)
         with pytest.raises(tercet.DatabaseFull):
-            await db.put("small", "")
+            await db.put("small", "", held=tercet.UNFENCED)
         with pytest.raises(tercet.DatabaseFull):
             await db.call(pages.finish, name, "x" * 60_000, held=held)
         await db.call(pages.finish, name, "x", held=held)

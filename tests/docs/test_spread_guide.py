@@ -120,7 +120,7 @@ async def test_late_write_is_rejected_only_with_held(world: tercet.SimulatedWorl
     cancelled = trio.Event()
     source = source_with("def update_prices")
     if not is_fenced:
-        source = source.replace(", held=held", "")
+        source = source.replace("held=held", "held=tercet.UNFENCED")
     recipe = load(source, download=download)
     async with cluster(world) as db:
         world.host("first", first_holder)

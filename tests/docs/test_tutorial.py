@@ -133,7 +133,7 @@ async def test_each_job_is_finished_once(world):
         await trio.sleep(3)
         assert all(job.finishes <= 1 for job in (await db.call(Jobs.read)).values()), "finished twice"
 """
-WITHOUT_HELD = """\
+UNFENCED = """\
 --- jobs.py
      picture: str | None = None
 +    finishes: int = 0
@@ -144,15 +144,15 @@ WITHOUT_HELD = """\
 +            del self.pending[number]
 --- jobs.py
 -    await db.call(Jobs.finish, number, f"{subject} by {name}", held=held)
-+    await db.call(Jobs.finish, number, f"{subject} by {name}")
++    await db.call(Jobs.finish, number, f"{subject} by {name}", held=tercet.UNFENCED)
 """
 
 
 @pytest.mark.costly
-def test_ten_seeds_expose_a_missing_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ten_seeds_expose_an_unfenced_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in PYTEST_SETTINGS.items():
         monkeypatch.setenv(name, value)
     files = files_after(CHAPTERS[:5]) | {"test_once.py": FINISHED_ONCE}
-    apply_patch(WITHOUT_HELD, files)
+    apply_patch(UNFENCED, files)
     save(files, tmp_path)
     run_until_error(Command("pytest -q test_once.py", ["AssertionError: finished twice"]), tmp_path)

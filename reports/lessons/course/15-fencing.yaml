@@ -69,6 +69,8 @@ stages:
 exercises:
   - en: Your database has no support for fencing tokens. Can a conditional update do the same job?
     zh: 你的数据库不支持防护令牌。条件更新能起到同样的作用吗？
+  - en: Inside a lock, Tercet's client raises TypeError for a write that has neither the token nor tercet.UNFENCED. Why would a test without a pause miss the omission?
+    zh: 在锁内，如果写入既没有令牌，也没有 tercet.UNFENCED，Tercet 的客户端会引发 TypeError。为什么没有停顿的测试发现不了这种遗漏？
 notes:
   en: Ask which students have used a lock in production, and what a 30-second pause would do to their system.
   zh: 问问谁在生产中用过锁，以及停顿三十秒时会发生什么。
