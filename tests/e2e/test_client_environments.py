@@ -211,7 +211,7 @@ def test_notebook_keeps_its_clients_across_cells(cluster: Cluster) -> None:
     arguments = f"{cluster.endpoints!r}, timeout={TIMEOUT}"
     cells = [
         f"import tercet; db = tercet.connect_sync({arguments})",
-        "with db.lock('cell'): db.put('cell', '1')",
+        "with db.lock('cell') as held: db.put('cell', '1', held=held)",
         f"async_db = await tercet.connect({arguments}).__aenter__()",
         "assert await async_db.get('cell') == db.get('cell') == '1'",
     ]
@@ -298,8 +298,8 @@ def test_call_and_close_on_the_background_thread_do_not_wait_for_it(cluster: Clu
 
 def test_asyncio_client_outlives_the_loop_that_opened_it(cluster: Cluster) -> None:
     async def use() -> None:
-        async with db.lock("later", ttl=60):  # the grant pings a loop
-            await db.put("later", "1")
+        async with db.lock("later", ttl=60) as held:  # the grant pings a loop
+            await db.put("later", "1", held=held)
 
     connection = tercet.connect(cluster.endpoints, timeout=TIMEOUT)
     db = asyncio.run(connection.__aenter__())

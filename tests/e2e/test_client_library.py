@@ -86,7 +86,7 @@ async def test_evicted_holder_is_cancelled(cluster: Cluster, recipe: str, evicti
         with pytest.raises(tercet.LeaseLost):
             async with RECIPES[recipe][0](db, "evicted") as held:
                 if eviction == "delete":
-                    await db.delete(held.key)
+                    await db.delete(held.key, held=tercet.UNFENCED)
                 else:
                     await db._client.lease_revoke(held.lease.id)
                 await trio.sleep(TTL / 4)  # ends before the periodic read, so only the watch can cancel it

@@ -58,7 +58,11 @@ def test_lost_lock_fails_the_calls_of_its_thread_only(
             pool.submit(db.delete, held.key)
             changes.next(TIMEOUT)
         assert held.lost
-        for call in (held.check, lambda: db.put("unfenced", ""), lambda: db.sleep(TIMEOUT)):
+        for call in (
+            held.check,
+            lambda: db.put("unfenced", "", held=tercet.UNFENCED),
+            lambda: db.sleep(TIMEOUT),
+        ):
             with pytest.raises(tercet.LeaseLost):
                 call()
         assert pool.submit(db.get, "unfenced").result() is None
@@ -127,7 +131,7 @@ def test_close_releases_locks_and_fails_pending_calls(
 ) -> None:
     def hold() -> None:
         with other.lock("l", ttl=TTL):
-            other.put("held", "")
+            other.put("held", "", held=tercet.UNFENCED)
             other.sleep(TIMEOUT)
 
     with tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as other:

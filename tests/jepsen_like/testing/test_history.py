@@ -153,20 +153,20 @@ def test_lost_update_names_the_property_and_shows_the_calls() -> None:
 def test_timeline_and_trace_show_machine_calls_errors_and_locks() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db, db.lock("jobs", ttl=9):
-            await db.call(Counter.add, n=3)
+            await db.call(Counter.add, n=3, held=tercet.UNFENCED)
             with suppress(tercet.Rejected):
-                await db.put("", "x")
+                await db.put("", "x", held=tercet.UNFENCED)
 
     trace: list[bytes] = []
     world = tercet.SimulatedWorld(1, members=1, machines=[Counter], trace=trace.append)
     world.run(test)
     assert [re.sub(r"(: .*)? at [\d.]+$", "", event.text) for event in world.timeline] == [
         "lock('jobs', ttl=9) acquired",
-        "counter.add(n=3) -> 3",
-        "put('', 'x') raised RpcRejected",
+        "counter.add(n=3, held=tercet.UNFENCED) -> 3",
+        "put('', 'x', held=tercet.UNFENCED) raised RpcRejected",
         "end of lock('jobs', ttl=9) released",
     ]
-    assert b"test counter.add(n=3) -> 3" in b"".join(trace)
+    assert b"test counter.add(n=3, held=tercet.UNFENCED) -> 3" in b"".join(trace)
 
 
 def test_simulated_test_fails_if_no_call_succeeds_in_any_run() -> None:

@@ -242,7 +242,7 @@ def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_
                 assert [await anext(events) for _ in range(2)] == [(2, Added(2)), (3, Added(3))]
                 await events.acknowledge(3)
                 await events.acknowledge(2)
-                await db.call(Till.note)
+                await db.call(Till.note, held=tercet.UNFENCED)
                 with trio.move_on_after(1):
                     await anext(events)
             assert await subscriptions(db) == [("mail", 4, 0)]

@@ -19,6 +19,7 @@ import trio
 from trio.testing import assert_checkpoints
 
 import tercet
+from tercet import UNFENCED
 from tercet.net.client.pages import Pages
 
 from tests.support.net.client.blocks.member import Ticked, Ticker
@@ -39,20 +40,21 @@ async def append_and_yield(effects: list[str]) -> None:
     await trio.lowlevel.checkpoint()
 
 
+#: The rows run inside a campaign, so each write needs a ``held``.
 CALLS: dict[str, Row] = {
-    "Client.put": lambda env: env.db.put("key", ""),
-    "Client.put ttl": lambda env: env.db.put("key", "", ttl=60),
+    "Client.put": lambda env: env.db.put("key", "", held=UNFENCED),
+    "Client.put ttl": lambda env: env.db.put("key", "", ttl=60, held=UNFENCED),
     "Client.put held": lambda env: env.db.put("key", "", held=env.leader),
     "Client.get": lambda env: env.db.get("key"),
     "Client.get serializable": lambda env: env.db.get("key", serializable=True),
     "Client.entry": lambda env: env.db.entry("key"),
     "Client.range": lambda env: env.db.range(prefix="data/"),
     "Client.range serializable": lambda env: env.db.range(prefix="data/", serializable=True),
-    "Client.delete": lambda env: env.db.delete("data/1"),
-    "Client.txn": lambda env: env.db.txn(then=[tercet.Key("key").put("")]),
+    "Client.delete": lambda env: env.db.delete("data/1", held=UNFENCED),
+    "Client.txn": lambda env: env.db.txn(then=[tercet.Key("key").put("")], held=UNFENCED),
     "Client.transaction": lambda env: env.db.transaction(lambda _: append(env.effects)),
-    "Client.call": lambda env: env.db.call(Ticker.tick),
-    "Client.call keyed": lambda env: env.db.call(Ticker.tick, idempotency_key="key"),
+    "Client.call": lambda env: env.db.call(Ticker.tick, held=UNFENCED),
+    "Client.call keyed": lambda env: env.db.call(Ticker.tick, idempotency_key="key", held=UNFENCED),
     "Client.call held": lambda env: env.db.call(Ticker.tick, held=env.leader),
     "Client.members": lambda env: env.db.members(),
     "Client.add_member": lambda env: env.db.add_member(PEER, learner=True),
@@ -66,7 +68,7 @@ CALLS: dict[str, Row] = {
     "Election.leader": lambda env: env.db.election("primary").leader(),
     "LeaderHandle.proclaim": lambda env: env.leader.proclaim("busy"),
     "NamedSubscription.acknowledge": lambda env: env.named.acknowledge(1),
-    "Queue.put": lambda env: env.db.queue("jobs").put(""),
+    "Queue.put": lambda env: env.db.queue("jobs").put("", held=UNFENCED),
     "Queue.size": lambda env: env.db.queue("jobs").size(),
     "Registry.instances": lambda env: env.db.registry("web").instances(),
     "Spread.placement": lambda env: env.spread.placement(),
@@ -236,10 +238,10 @@ async def enter_briefly(block: Any) -> None:
 #: Makes each iterator yield one more item. None: it has no further items.
 CHANGES: dict[str, Row | None] = {
     "Client.pages": None,
-    "Client.watch": lambda env: env.db.put("data/3", ""),
-    "Client.views": lambda env: env.db.put("data/3", ""),
-    "Client.subscribe": lambda env: env.db.call(Ticker.tick),
-    "Client.subscribe named": lambda env: env.db.call(Ticker.tick),
+    "Client.watch": lambda env: env.db.put("data/3", "", held=UNFENCED),
+    "Client.views": lambda env: env.db.put("data/3", "", held=UNFENCED),
+    "Client.subscribe": lambda env: env.db.call(Ticker.tick, held=UNFENCED),
+    "Client.subscribe named": lambda env: env.db.call(Ticker.tick, held=UNFENCED),
     "Client.leadership": None,
     "Election.leaders": lambda env: env.leader.proclaim("busy"),
     "Registry.changes": lambda env: enter_briefly(env.db.registry("web").register("a")),

@@ -239,7 +239,7 @@ def test_unrelated_keys_under_the_name_do_not_block_a_lock() -> None:
         async with setting.connect() as db:
             await db.put("jobs/1", "an older key of the application")
             async with db.lock("jobs", wait=0), db.semaphore("jobs/", 2, wait=0):
-                await db.put("jobs/2", "")
+                await db.put("jobs/2", "", held=tercet.UNFENCED)
             async with db.election("jobs").campaign("me"):
                 leader = await db.election("jobs").leader()
                 assert leader is not None and leader.value == "me"

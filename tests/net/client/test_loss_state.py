@@ -42,7 +42,7 @@ def run(program: Callable[[], object]) -> None:
 def evict_and_notice(held: tercet.LockHandle) -> None:
     assert not held.lost
     with tercet.connect_sync() as operator:
-        operator.delete(held.key)
+        operator.delete(held.key, held=tercet.UNFENCED)
     time.sleep(0.5)
     assert (held.lost, held.lease.lost) == (True, True)
     with pytest.raises(tercet.LeaseLost):
@@ -58,7 +58,7 @@ def test_thread_notices_a_deleted_key(recipe: str, client: str) -> None:
             with pytest.raises(tercet.LeaseLost, match="was deleted"):
                 async with RECIPES[recipe](db) as held:
                     await to_thread.run_sync(evict_and_notice, held)
-                    await db.put("stale", "")
+                    await db.put("stale", "", held=tercet.UNFENCED)
 
     def hold_on_asyncio() -> None:
         asyncio.run(hold())
@@ -66,7 +66,7 @@ def test_thread_notices_a_deleted_key(recipe: str, client: str) -> None:
     def hold_blocking() -> None:
         with tercet.connect_sync() as db, pytest.raises(tercet.LeaseLost), RECIPES[recipe](db) as held:
             evict_and_notice(held)
-            db.put("stale", "")
+            db.put("stale", "", held=tercet.UNFENCED)
 
     programs: dict[str, Any] = {"trio": hold, "asyncio": hold_on_asyncio, "sync": hold_blocking}
     run(programs[client])
@@ -136,7 +136,7 @@ async def block_until_lost(db: tercet.Client, held: tercet.LockHandle | tercet.L
         CURRENT_PROCESS.get().host.stall(5_000_000_000)  # no task of the client can notice the expiry
         held.check()
     finally:
-        await db.put("stale", "")
+        await db.put("stale", "", held=tercet.UNFENCED)
 
 
 @pytest.mark.parametrize("kind", ["lease", "lock"])

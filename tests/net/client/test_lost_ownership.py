@@ -119,8 +119,8 @@ def test_holder_survives_compaction_reconnects_and_its_own_proclamations() -> No
         sim = setting.sim
         async with setting.connect() as db, db.election("x").campaign("me", ttl=TTL) as leadership:
             await leadership.proclaim("busy")
-            await db.put("other", "1")
-            await db._client.compact(await db.put("other", "2"))
+            await db.put("other", "1", held=leadership)
+            await db._client.compact(await db.put("other", "2", held=leadership))
             sim.network.reset_between(sim.host("app"), sim.host("n1"))
             await sim.sleep(TTL / 2)
 

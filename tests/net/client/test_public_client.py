@@ -439,7 +439,7 @@ def test_retried_fenced_put_is_no_conflict_if_its_first_attempt_was_applied(
                     async def lose_response_and_lock(*arguments: Any) -> bytes:
                         monkeypatch.undo()
                         await unary(*arguments)
-                        await db.delete(held.key)
+                        await db.delete(held.key, held=tercet.UNFENCED)
                         raise ConnectionLost("the response was lost")
 
                     monkeypatch.setattr(GrpcChannel, "unary", lose_response_and_lock)

@@ -139,8 +139,8 @@ def test_waiter_that_has_lost_its_lease_does_not_wait_behind_its_own_key() -> No
     """A new leader extends all leases, so the key would remain for another TTL."""
 
     async def wait(db: tercet.Client) -> None:
-        async with db.lock("lock", ttl=10):
-            await db.put("acquired", "yes")
+        async with db.lock("lock", ttl=10) as held:
+            await db.put("acquired", "yes", held=held)
 
     async def test(env: ClusterEnv) -> None:
         async with env.connect() as db:

@@ -109,7 +109,7 @@ def test_task_of_a_lost_lease_sends_only_shielded_calls(is_cleanup: bool, has_an
                         await asyncio.sleep(60)
                 time.sleep(TTL)  # noqa: ASYNC251 - the loss is known before the loop can deliver it
                 asyncio.get_running_loop().call_soon(let_trio_run, 3)
-                await call(partial(db.put, call.__name__, "stale"))
+                await call(partial(db.put, call.__name__, "stale", held=tercet.UNFENCED))
             finally:
                 ended.set()
 

@@ -43,7 +43,7 @@ def run(test: Any) -> None:
 async def overwrite(db: tercet.Client, *, quotas: float) -> None:
     """Write the given multiple of the quota to one key."""
     for _ in range(int(quotas * QUOTA_BYTES / len(VALUE))):
-        await db.put("large", VALUE)
+        await db.put("large", VALUE, held=tercet.UNFENCED)
         await trio.sleep(0.05)
 
 
@@ -157,7 +157,7 @@ def test_watches_events_and_recipes_continue_after_compactions() -> None:
             async with db.watch("key") as changes:
                 async with db.lock("lock"):
                     nursery.start_soon(wait_for_lock, db)
-                    revision = await db.put("key", "old")
+                    revision = await db.put("key", "old", held=tercet.UNFENCED)
                     await overwrite(db, quotas=1.5)
                     assert await is_compacted(db, revision)
                 assert [(await anext(changes)).value for _ in range(2)] == ["old", "new"]

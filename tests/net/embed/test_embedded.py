@@ -452,7 +452,7 @@ async def test_member_keeps_its_relative_data_directory_after_chdir(
 def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, Any]) -> None:
     async def add() -> None:
         async with single_member(**options) as db, db.lock("l") as held:
-            await db.put("count", str(await db.call(Counter.add, "ann")), held=held)
+            await db.put("count", str(await db.call(Counter.add, "ann", held=held)), held=held)
             with pytest.raises(tercet.MemberStopped, match=r"in use|address already"):
                 async with single_member(**options):
                     pass

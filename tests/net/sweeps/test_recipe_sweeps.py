@@ -12,7 +12,17 @@ from math import inf
 import pytest
 import trio
 
-from tercet import Client, Conflict, LeaseLost, LockHandle, OutcomeUnknown, StateMachine, Transaction, command
+from tercet import (
+    UNFENCED,
+    Client,
+    Conflict,
+    LeaseLost,
+    LockHandle,
+    OutcomeUnknown,
+    StateMachine,
+    Transaction,
+    command,
+)
 from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.disturbances import (
@@ -76,8 +86,8 @@ async def prepare(env: SweepEnv, recipe: str) -> AsyncIterator[None]:
 
 
 async def compact(env: SweepEnv) -> None:
-    await env.db.put("other", "")
-    await env.rpc.compact(await env.db.put("other", ""), physical=True)
+    await env.db.put("other", "", held=UNFENCED)  # ``prepare`` may hold a semaphore
+    await env.rpc.compact(await env.db.put("other", "", held=UNFENCED), physical=True)
 
 
 @pytest.mark.parametrize(

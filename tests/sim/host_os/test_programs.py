@@ -500,15 +500,15 @@ def test_lossy_link_drops_duplicates_and_reorders_datagrams() -> None:
 async def increment_on_asyncio() -> None:
     async with tercet.connect() as db:
         for _ in range(2):
-            async with db.lock("lock"):
-                await db.put("count", str(int(await db.get("count") or 0) + 1))
+            async with db.lock("lock") as held:
+                await db.put("count", str(int(await db.get("count") or 0) + 1), held=held)
                 await asyncio.sleep(0.01)
 
 
 def increment_in_threads() -> None:
     def increment(_: int) -> None:
-        with db.lock("lock"):
-            db.put("count", str(int(db.get("count") or 0) + 1))
+        with db.lock("lock") as held:
+            db.put("count", str(int(db.get("count") or 0) + 1), held=held)
             sleep(0.01)
 
     with tercet.connect_sync() as db, ThreadPoolExecutor() as pool:

@@ -76,15 +76,15 @@ async def unknown_outcome_taken_for_failure(db: tercet.Client, outside: list[str
 async def lock_taken_for_transaction(db: tercet.Client, outside: list[str]) -> bool:
     async with db.lock("books", ttl=2):
         is_balanced = await db.get("debit") == await db.get("credit")
-        await db.put("debit", "1")
-        await db.put("credit", "1")
+        await db.put("debit", "1", held=tercet.UNFENCED)
+        await db.put("credit", "1", held=tercet.UNFENCED)
     return is_balanced
 
 
 async def write_under_lock_without_fencing(db: tercet.Client, outside: list[str]) -> bool:
     with suppress(tercet.TercetError):
         async with db.lock("report", ttl=2):
-            await db.put("report", "done")
+            await db.put("report", "done", held=tercet.UNFENCED)
             return True
     for _ in range(20):
         await trio.sleep(1)

@@ -73,7 +73,7 @@ def test_late_write_without_held_arrives_after_its_successors_write(on_leader: b
     async def test(world: tercet.SimulatedWorld) -> None:
         async def write(db: tercet.Client, name: str, _key: str, _held: tercet.LockHandle) -> None:
             await trio.sleep(0.5)
-            revision = await db.put("owner", name)
+            revision = await db.put("owner", name, held=tercet.UNFENCED)
             written_at = world.now
             async for _ in db.watch("owner", since=revision):
                 stale_after.append(world.now - written_at)

@@ -160,7 +160,7 @@ def test_story_has_the_calls_of_a_retried_task_among_many_and_no_bucket(library:
 
         async def work(db: tercet.Client, seat: str, held: tercet.LockHandle) -> None:
             attempt = 2 if seat in retried else 1
-            await db.put("latest", f"attempt {attempt} at {seat}")
+            await db.put("latest", f"attempt {attempt} at {seat}", held=tercet.UNFENCED)
             Path("latest").write_text(f"attempt {attempt} at {seat}")  # noqa: ASYNC240
             if seat == "12" and attempt == 1:
                 retried.add(seat)
@@ -247,7 +247,7 @@ def test_command_that_is_repeated_after_a_fault_stands_out_among_many() -> None:
 def test_command_that_is_repeated_with_other_options_stands_out_among_many() -> None:
     async def scenario(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db, db.lock("hall") as held:
-            await db.call(Hall.visit, "ann lee")
+            await db.call(Hall.visit, "ann lee", held=tercet.UNFENCED)
             world.pause("c1")
             for number in range(40):
                 await db.call(Hall.visit, "ann lee" if number == 20 else f"buyer {number}", held=held)

@@ -55,7 +55,7 @@ async def _spread_task(db: Any, key: str, held: tercet.LockHandle) -> None:
 
 
 async def _job_task(db: Any, key: int, value: str, held: tercet.Attempt) -> None:
-    await db.put("running", "", lease=held.lease)
+    await db.put("running", "", lease=held.lease, held=tercet.UNFENCED)
     await anyio.Event().wait()
 
 

@@ -156,7 +156,7 @@ async def depose(db: Any, key: str, tree: Node, body: Body) -> None:
         async with asyncio.timeout(BOUND):
             for _ in tree.leaves():
                 await body.started.acquire()
-            await db.delete(key)
+            await db.delete(key, held=tercet.UNFENCED)
             for kind in tree.leaves():
                 if kind in UNPROTECTED:
                     await body.cancelled.acquire()

@@ -180,8 +180,8 @@ async def with_http_server(world: SimulatedWorld) -> None:
 
 async def with_tercet(world: SimulatedWorld) -> None:
     async def work() -> None:
-        async with tercet.connect() as db, db.lock("lock"):
-            await db.put("count", str(int(await db.get("count") or 0) + 1))
+        async with tercet.connect() as db, db.lock("lock") as held:
+            await db.put("count", str(int(await db.get("count") or 0) + 1), held=held)
 
     await world.run_clients(lambda: asyncio.run(work()))
     async with tercet.connect() as db:

@@ -49,7 +49,7 @@ class Block:
     """
 
     open: Callable[[Any], Any]
-    use: Callable[[Any, Any], Any] = lambda db, _: db.put("plain", "")
+    use: Callable[[Any, Any], Any] = lambda db, _: db.put("plain", "", held=tercet.UNFENCED)
     parent: str = "client"
     cancels_parent: bool = False
     rival_leaves_in: str = ""
