@@ -56,7 +56,7 @@ async def test_runs_follow_the_rows(env: RecipeEnv) -> None:
 @recipe_test
 async def test_task_gets_the_result_of_deleting_its_own_row(env: RecipeEnv) -> None:
     async def delete(key: int) -> None:
-        await env.other.call(Jobs.change, [], [key])
+        await env.other.call(Jobs.change, [], [key], held=tercet.UNFENCED)
         await settle()
 
     async def task(key: int, held: tercet.LockHandle) -> None:
