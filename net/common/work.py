@@ -4,8 +4,8 @@ A class declares those of these tuples of names that it needs:
 
 - ``COMPONENTS``: the attributes with the components that it owns. One may be a tuple or a dict of them.
 - ``PENDING_WORK``: the counters, queues, flags and locks that are zero, empty or free in an idle member.
-- ``BACKGROUND_TASKS``: the methods whose tasks run until the member stops, unless their feature is disabled.
-  The default is ``("run",)``.
+- ``BACKGROUND_TASKS``: the methods whose tasks run until the member stops. The default is ``("run",)``.
+  If its feature is disabled, such a task may return before it first waits. That needs no declaration.
 - ``OPTIONAL_TASKS``: the methods whose tasks may end, but may also run in an idle member.
 
 A component with a sleeping task, a counter or a deadline also has a method ``report_work(report)``, which

@@ -29,6 +29,11 @@ def tasks_of(member: RunningMember) -> list[Task]:
     return tasks
 
 
+def is_waiting(task: Task) -> bool:
+    """Return whether a task has begun, has not ended, and is not about to take its next step."""
+    return task.coro.cr_frame is not None and task._next_send_fn is None
+
+
 class TaskMethod:
     """The method that a task runs, and what its class declares about it."""
 

@@ -4,7 +4,8 @@
 - **Wake-ups.** No task sleeps while it has work. Otherwise only an unrelated event would resume that work.
 - **Deadlines.** Work that needs no other member ends within seconds. Time counts only while the member ticks
   and, where it matters, while its disk is idle. So no pause, partition or slow disk can exceed a deadline.
-- **Tasks.** No background task ends.
+- **Tasks.** No background task ends once it has waited for work. One that has nothing to do, because its
+  feature is disabled, returns before that.
 
 The checker looks at a member only while its tasks are suspended: when its core ticks, which begins an
 iteration of its loop, and in the steps of other members. ``quiescence`` checks the end of a run.
@@ -29,7 +30,7 @@ from tercet.net.member import RunningMember
 from ..common.violation import Checker, Discrepancy, Violation
 from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
-from .components import TaskMethod, is_running, object_id, tasks_of
+from .components import TaskMethod, is_running, is_waiting, object_id, tasks_of
 
 _STEPS_PER_SAMPLE: Final = 16  # of all members, between two searches for lost wake-ups
 _TICKS_PER_AUDIT: Final = 10  # of one member, between two comparisons of its counters
@@ -84,7 +85,7 @@ class PendingWorkChecker:
         is_settled = host.process is not None and not host.process.delayed_tasks
         if name in self._starting and is_settled:
             member, started_at = self._starting[name]
-            if now > started_at:  # virtual time advances only after all background tasks have started
+            if now > started_at:  # unless the host was paused, all background tasks have started
                 del self._starting[name]
                 if is_running(member):
                     self._members[name] = _MemberRules(member, now, partial(self._report, name))
@@ -109,12 +110,15 @@ class _MemberRules(WorkReport):
         self.ticked_at = now
         self._ticks = 0
         self._fail = fail
-        parts = member.components()
-        self._reporters = [part.report_work for part in parts if hasattr(part, "report_work")]
+        self._parts = member.components()
+        self._reporters = [part.report_work for part in self._parts if hasattr(part, "report_work")]
         self._methods = {task: TaskMethod(task) for task in tasks_of(member)}  # as of the last audit
         self._background = {
-            task: method for task, method in self._methods.items() if method.is_background(parts)
+            task: method for task, method in self._methods.items() if method.is_background(self._parts)
         }
+        #: The background tasks that were seen waiting. A pause can stop a member before a task's first step,
+        #: so only the task's own state shows whether it has come to stay.
+        self._lasting = set(filter(is_waiting, self._background))
         self._waits: list[Wait] = []  # of the last inspection
         self._wait_ages: dict[str, _WaitAge] = {}  # by ``Wait.what``
 
@@ -151,14 +155,15 @@ class _MemberRules(WorkReport):
 
     def _audit_tasks(self) -> None:
         """Check that no background task has ended, and count the other tasks by their owners."""
-        ended = [method for task, method in self._background.items() if task.coro.cr_frame is None]
+        self._lasting.update(filter(is_waiting, self._background))
+        ended = [self._background[task] for task in self._lasting if task.coro.cr_frame is None]
         if ended and not self.member.server.is_draining:  # a graceful shutdown closes the listeners
             first = min(ended, key=lambda method: method.name)
             detail = f"the task {first.name} has ended"
             self._fail("background tasks run", Discrepancy(detail, (object_id(first.owner),)))
         self._methods = {task: self._methods.get(task) or TaskMethod(task) for task in tasks_of(self.member)}
         counts = Counter(
-            id(self._methods[task].owner) for task in self._methods if task not in self._background
+            id(method.owner) for method in self._methods.values() if not method.is_background(self._parts)
         )
         self.tasks_of = lambda owner: counts[id(owner)]
 

@@ -7,11 +7,14 @@ from collections.abc import Callable
 import pytest
 import trio
 
+import tercet
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.member import _Member
 from tercet.net.server.machines.router import Router
 from tercet.net.storage.committer import Committer
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.host import CURRENT_PROCESS
 
@@ -79,6 +82,17 @@ def test_background_task_that_returns_is_reported(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(LeaseExpirer, "run", run_briefly)
     expected = "background tasks run on n1: the task LeaseExpirer.run has ended"
     assert violations_after(lambda _: None, 1.1) == [expected]
+
+
+@pytest.mark.costly
+def test_task_of_a_disabled_feature_may_end_after_a_pause_at_any_step_of_the_start() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.wait_until_healed()
+        await trio.sleep(1.5)
+
+    for step in range(1, 51):
+        plan = read_plan(f"{step},pct,kill@0+100:n1,pause-at-step@50+1000:n1={step}")
+        assert run_test(test, WorldConfig(members=1, clients=0, limit=60), plan).error is None, plan
 
 
 @pytest.mark.costly
