@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 import trio
@@ -285,3 +286,13 @@ def test_violation_by_a_member_is_reported_with_the_error_of_the_test() -> None:
         SimulatedWorld(1, members=3).run(test)
     assert "The test also failed, possibly as a consequence: KeyError: 'lost'" in str(caught.value)
     assert isinstance(caught.value.__cause__, KeyError)
+
+
+@pytest.mark.parametrize("options", [{"env": {"MODE": "fast"}}, {"directory": "."}], ids=["env", "directory"])
+def test_host_rejects_the_options_of_a_command_line_for_a_function(options: dict[str, Any]) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        with pytest.raises(TypeError, match=f"{next(iter(options))}= applies only to command lines"):
+            world.host("app", trio.sleep_forever, **options)
+        assert "app" not in world.hosts
+
+    tercet.SimulatedWorld(0).run(test)
