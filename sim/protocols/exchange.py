@@ -40,6 +40,7 @@ class Exchange(msgspec.Struct, kw_only=True):
             server's state, whatever its result is.
         is_control: It begins an SQL transaction, or concerns a savepoint.
         is_routine: A driver or a framework sends this for itself, as in a handshake or a heartbeat.
+        is_subscription: It begins a series of notifications, so the client misses whatever precedes it.
         can_wait: The server may delay the response on purpose: for a lock, or in a blocking command.
         transaction: The number of the SQL transaction within its connection, from 1; 0 means none.
         ends_transaction: The request commits or rolls back that transaction, if the server executes it.
@@ -68,6 +69,7 @@ class Exchange(msgspec.Struct, kw_only=True):
     has_unknown_effect: bool = False
     is_control: bool = False
     is_routine: bool = False
+    is_subscription: bool = False
     can_wait: bool = False
     transaction: int = 0
     ends_transaction: bool = False

@@ -23,7 +23,8 @@ class Outcome(IntEnum):
     NOT_MADE = 0
     MISSED = 1  # its fault has not taken effect at its point
     CUT_SHORT = 2  # the test has ended during its pause or partition
-    HIT = 3
+    WITHOUT_EFFECT = 3  # its faults have fired, but the late request has not arrived, or no work has returned
+    HIT = 4
 
 
 @dataclass
@@ -189,6 +190,7 @@ class PointCoverage:
         attempts = self._at_requests(is_repetition=False) + self._at_requests(is_repetition=True)
         reasons = {
             Outcome.CUT_SHORT: "cut short, because the test ended without wait_until_healed",
+            Outcome.WITHOUT_EFFECT: "without effect, because a request never arrived or no work returned",
             Outcome.MISSED: "missed, because a run did not repeat its baseline",
         }
         lines = []

@@ -34,6 +34,7 @@ WHITE_BOX = (
     "tercet.sim.faults.limits",  # it lowers the quota of a running member, and ends its tokens
     "tercet.sim.faults.slow_work",  # it delays single steps of a member
     "tercet.sim.story.decisions.",  # they describe the inner state of members and clients in a report
+    "tercet.sim.testbed.local_calls",  # it delays a request in the tasks of its client
 )
 #: These belong to Python or a dependency, although a package of Tercet has the same name.
 FOREIGN_NAMES = {"_fields", "_replace"}  # of named tuples
