@@ -44,6 +44,8 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
         errors.NOT_SUPPORTED_FOR_LEARNER,
         # A founder has lost its disk, and the original cluster still dials it.
         errors.DISPLACED,
+        # A hash or a backup has found damage, and the member awaits its repair.
+        errors.DATABASE_DAMAGED,
     ),
     ErrorCause.DATABASE_FULL: (errors.NO_SPACE,),
     ErrorCause.CREDENTIALS: (
