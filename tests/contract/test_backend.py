@@ -356,3 +356,19 @@ def test_empty_file_opens_as_an_empty_backend(machine: Machine) -> None:
         backend.close()
 
     machine.run(body)
+
+
+def test_sum_is_no_row_and_intact_data_equals_the_disk(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/backend"
+        with closing(world.disk.open_backend(path)) as backend:
+            await backend.commit([("a", b"kept", b"1"), ("a", b"gone", b"2")])
+            backend.start_summing()
+            await backend.commit([("a", b"gone", None)])
+            await backend.compare_with_disk(0, 64 << 10)  # raises ``Damaged`` for a difference
+        with closing(world.disk.open_backend(path)) as backend:
+            await backend.commit([("a", b"kept", b"3")])
+            with closing(backend.view()) as view:
+                assert list(view.rows()) == [("a", b"kept", b"3")]  # this verifies the sum
+
+    machine.run(body)

@@ -39,8 +39,8 @@ plan = partial(
 def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     for seed in scan(range(1, 20)):
         outcome, _ = run_plan(plan(seed=seed, mutation=bug, knobs={}))
-        if outcome.verdict == "invalid":
-            assert ANOMALIES[bug] in outcome.reason
+        # One bug can have several effects, and a run reports only the first.
+        if outcome.verdict == "invalid" and ANOMALIES[bug] in outcome.reason:
             return
     pytest.fail("no run has found the bug")
 

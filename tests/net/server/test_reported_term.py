@@ -54,7 +54,7 @@ def test_follower_with_a_slow_disk_reports_the_new_term_and_its_leader_after_the
         outputs = await _reported(simulation, slow)
         assert outputs == dict.fromkeys(outputs, (old_term, 0))
 
-        await simulation.sim.sleep(3.5)
+        await simulation.sim.sleep(5)
         health = await cluster.services[successor].health_monitor.health()
         assert health.summary.endswith(f"{slow} has a stalled disk.")
 

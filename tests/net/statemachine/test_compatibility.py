@@ -301,7 +301,7 @@ def test_member_with_an_unreadable_class_serves_the_rest_and_reports_the_cause()
             checks = HealthChecks(replica, None, cluster.members[name].notices)
             return await checks.health(
                 cluster.sim.world_for(name), serializable=False, exclude=[]
-            ), checks.warning()
+            ), checks.warning(exclude=[])
 
         async with setting.connect(timeout=20) as db:
             await db.call("shop.pay")
