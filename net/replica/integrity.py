@@ -1,4 +1,4 @@
-"""What a running member knows about damage to its storage."""
+"""The damage that a running member has found in its storage."""
 
 from __future__ import annotations
 

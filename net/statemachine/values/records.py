@@ -94,8 +94,14 @@ class Record:
             return _with_inherited_arguments(self.cls, _model_fields(self.cls, self.kind))
         if self.kind is RecordKind.STRUCT:
             return tuple(
-                RecordField(one.name, one.type, one.default, one.default_factory, stored_name=one.encode_name)
-                for one in msgspec.structs.fields(self.cls)
+                RecordField(
+                    field.name,
+                    field.type,
+                    field.default,
+                    field.default_factory,
+                    stored_name=field.encode_name,
+                )
+                for field in msgspec.structs.fields(self.cls)
             )
         hints = get_type_hints(self.cls, include_extras=True)
         if self.kind is RecordKind.DATACLASS:
@@ -116,7 +122,7 @@ class Record:
 
     @cached_property
     def lost_state(self) -> str:
-        """What an instance would lose if only its fields were stored, with the remedy; "" if nothing."""
+        """The error for state that is not a field, and so would not be stored; "" if there is none."""
         name = self.cls.__name__
         if self.kind is RecordKind.ATTRS:
             for field in self.names:
