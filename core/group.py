@@ -156,8 +156,8 @@ class Group(MutableMapping[bytes, bytes]):
         self._owned.add(id(node))
         return node
 
-    def _writable_leaf(self, key: bytes, path: list[tuple[_Branch, int]]) -> _Leaf:
-        """Copy the shared nodes that lead to ``key``. ``path`` receives each branch and its child's index."""
+    def _writable_leaf(self, key: bytes) -> _Leaf:
+        """Copy the shared nodes that lead to ``key``, and return its leaf."""
         node = self._root
         owned = self._owned
         if id(node) not in owned:
@@ -166,20 +166,28 @@ class Group(MutableMapping[bytes, bytes]):
         while type(node) is _Branch:
             children = node.children
             index = bisect_right(node.bounds, key)
-            path.append((node, index))
             node = children[index]
             if id(node) not in owned:
                 node = self._own(node.copy())
                 children[index] = node
         return node  # type: ignore[no-any-return]
 
+    def _path_to(self, key: bytes) -> list[tuple[_Branch, int]]:
+        """Return each branch that leads to ``key``, with the index of its child. Few writes need this."""
+        path = []
+        node = self._root
+        while type(node) is _Branch:
+            index = bisect_right(node.bounds, key)
+            path.append((node, index))
+            node = node.children[index]
+        return path
+
     def put(self, key: bytes, value: bytes) -> None:
         """Write a row. Python calls this faster than ``group[key] = value``."""
-        path: list[tuple[_Branch, int]] = []
         leaf = self._root
         # As a shortcut, a root that is an unshared leaf is written directly.
         if type(leaf) is _Branch or id(leaf) not in self._owned:
-            leaf = self._writable_leaf(key, path)
+            leaf = self._writable_leaf(key)
         old_value = leaf.get(key)
         leaf[key] = value
         if old_value is not None:
@@ -188,7 +196,7 @@ class Group(MutableMapping[bytes, bytes]):
         self.size += len(key) + len(value)
         self._count += 1
         if len(leaf) > NODE_MAX:
-            self._split(leaf, key, path)
+            self._split(leaf, key, self._path_to(key))
 
     __setitem__ = put
 
@@ -219,14 +227,14 @@ class Group(MutableMapping[bytes, bytes]):
 
     def discard(self, key: bytes) -> bool:
         """Delete a row. Return False if there is none."""
-        if self.get(key) is None:
+        leaf = self._writable_leaf(key)
+        value = leaf.pop(key, None)
+        if value is None:
             return False
-        path: list[tuple[_Branch, int]] = []
-        leaf = self._writable_leaf(key, path)
-        self.size -= len(key) + len(leaf.pop(key))
+        self.size -= len(key) + len(value)
         self._count -= 1
         if not leaf:
-            self._remove_empty_leaf(path)
+            self._remove_empty_leaf(self._path_to(key))
         return True
 
     def _remove_empty_leaf(self, path: list[tuple[_Branch, int]]) -> None:
