@@ -214,7 +214,6 @@ class _SimClientContext:
                 running.methods,
                 member.config.advertise_client_urls,
                 has_leader=lambda: running.replica.leader_id != 0,
-                is_paused=lambda: running.replica.fitness.is_paused,
                 fail_member=running.fail,
                 request_timeout=_CALL_SECONDS,
                 login=login,

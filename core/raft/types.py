@@ -180,6 +180,7 @@ class HeartbeatRequest(_Message, frozen=True, array_like=True, tag="HeartbeatReq
     lost: bool = False  # the receiver reported missing an entry that it acknowledged in this session
     commit_term: Natural = 0  # the term of the entry at ``leader_commit``
     quorum_delay_ms: Natural = 0  # only the drivers set and read it (``net.replica.fitness``)
+    is_lagging: bool = False  # likewise: the receiver lacks entries that were committed seconds ago
 
 
 class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply", kw_only=True):

@@ -12,7 +12,6 @@ from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.spread.participant import Participant
 from tercet.net.client.recipes.spread.supervisor import Supervisor
 from tercet.net.client.rpc.values import Delete, Put
-from tercet.net.embed.in_process import LocalClient
 
 from .mutation import Mutation, replaced
 
@@ -53,14 +52,6 @@ MUTATIONS = (
         "A node gets its share as soon as it is listed.",
         "a node in a crash loop",
         partial(replaced, view, "Candidate", lambda name, keys, _: Candidate(name, keys, is_settled=True)),
-        world="simulated",
-    ),
-    Mutation(
-        "spread-ignores-fitness",
-        "Tercet",
-        "An embedded member keeps its keys while it is unfit and has paused.",
-        "a hung disk on a member that runs tasks",
-        partial(replaced, LocalClient, "is_member_paused", lambda _: False),
         world="simulated",
     ),
     Mutation(

@@ -39,7 +39,8 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
     ErrorCause.UNAVAILABLE: (
         errors.LEADER_CHANGED, errors.NO_LEADER, errors.NOT_CAPABLE, errors.NOT_LEADER, errors.NOT_STARTED,
         errors.NOT_PROPOSED, errors.NOT_READY, errors.TIMEOUT_WAIT_APPLIED, errors.TOO_MANY_REQUESTS,
-        errors.PAUSED, errors.RESPONSE_EXCEEDS_MEMORY, errors.SNAPSHOT_TOO_SLOW, errors.UNHEALTHY,
+        errors.PAUSED, errors.RESPONSE_EXCEEDS_MEMORY, errors.SNAPSHOT_TOO_SLOW, errors.UNFIT,
+        errors.UNHEALTHY,
         # A client that is bound to a new member reaches it before its promotion.
         errors.NOT_SUPPORTED_FOR_LEARNER,
         # A founder has lost its disk, and the original cluster still dials it.

@@ -23,7 +23,6 @@ class Reason(StrEnum):
     REBALANCED = "rebalanced"
     LEFT = "left"
     LEASE_ENDED = "lease-ended"
-    PAUSED = "paused"
     ACCESS_DENIED = "access-denied"
     CLAIM_DELETED = "claim-deleted"
     ROW_DELETED = "row-deleted"

@@ -42,7 +42,6 @@ class LocalClient(RpcClient):
         methods: The member's gRPC handlers.
         endpoints: The URLs that name the member in errors.
         has_leader: Returns whether the member knows a leader.
-        is_paused: Returns whether the member has paused (``net.replica.fitness``).
         fail_member: See ``RunningMember.fail``.
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
@@ -57,7 +56,6 @@ class LocalClient(RpcClient):
         endpoints: Sequence[str],
         *,
         has_leader: Callable[[], bool],
-        is_paused: Callable[[], bool],
         fail_member: Callable[[Exception], None],
         request_timeout: float,
         login: tuple[str, str] | None = None,
@@ -71,13 +69,8 @@ class LocalClient(RpcClient):
         self._complete_advice = complete_advice
         self._methods = methods
         self._has_leader = has_leader
-        self._is_paused = is_paused
         self._fail_member = fail_member
         self._why_misread = why_misread
-
-    def is_member_paused(self) -> bool:
-        """See ``RpcClient``."""
-        return self._is_paused()
 
     def why_misread(self, machine: type) -> str:
         """See ``RpcClient``."""

@@ -108,6 +108,7 @@ class Peer:
         self.urls = urls
         self.channel: Channel | None = None  # of the main connection
         self.priority_channel: Channel | None = None  # None whenever ``channel`` is
+        self.priority_pings: Pings | None = None  # of the latest priority connection
         self.disconnected_at = 0.0  # monotonic seconds; at first, when it became a peer
         self.scope = trio.CancelScope()  # cancels the dial task
         self.unknown = False  # not in the local membership
@@ -672,9 +673,11 @@ class Peers:
     async def _run_channel(self, peer: Peer, channel: Channel, decoder: FrameDecoder) -> None:
         """Write, ping and read on an outgoing connection until it fails or times out."""
         pings = Pings(self._world.clock, channel)
+        if channel is peer.priority_channel:
+            peer.priority_pings = pings
         async with trio.open_nursery() as nursery:
             nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
-            nursery.start_soon(self._ping, pings, nursery.cancel_scope)
+            nursery.start_soon(self._ping, peer, pings, nursery.cancel_scope)
             try:
                 await self._read_responses(peer, channel, decoder, pings)
             except (OSError, trio.ClosedResourceError):
@@ -709,15 +712,20 @@ class Peers:
         to = f"{peer.member_id:x}"
         self._world.probe.observe("etcd_network_peer_round_trip_time_seconds", seconds, To=to)
 
-    async def _ping(self, pings: Pings, scope: trio.CancelScope) -> None:
+    async def _ping(self, peer: Peer, pings: Pings, scope: trio.CancelScope) -> None:
         """Send pings, and cancel ``scope`` once the peer has not proved for too long that it is alive."""
         clock = self._world.clock
         while True:
             pings.send()
             await clock.sleep(PING_SECONDS)
             if clock.monotonic() - pings.alive_at > self._idle_seconds:
-                scope.cancel()
-                return
+                break
+        scope.cancel()
+        # With a wrong MTU, one large proposal blocks all later ones, while small messages pass beside it.
+        other = peer.priority_pings
+        is_blocked = other is not None and clock.monotonic() - other.alive_at < self._idle_seconds / 2
+        if is_blocked and peer.member_id == self._replica.leader_id:
+            self._links.blocked_count += 1
 
     def report_work(self, report: WorkReport) -> None:
         """Report the unsent bytes of each connection, and the connections that are missing."""

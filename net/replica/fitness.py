@@ -14,6 +14,15 @@ which is that of the slowest voter in the fastest quorum. An unfit member acts o
 - If the other voters are a quorum, a leader whose entries do not reach them abstains until they have elected
   another one. A transfer cannot help, because its target needs the whole log.
 
+A follower is also unfit if only its links are at fault: the leader reports that it lacks entries which a
+quorum has had for that long, none of its ReadIndex rounds is confirmed, or the connection for its proposals
+blocks repeatedly. A pause would not help it.
+
+A paused member and such a follower still reach the leader, so their clients could keep locks and tasks on
+which they make no progress. After one peer timeout, they are therefore *out of service*: they neither grant
+nor renew leases, and end the watches that require a leader. A client with another endpoint moves there, and
+any other loses its leases after their TTL.
+
 If no quorum has disk space, no member pauses, and all reject the writes that need space (``Quota``).
 
 Pausing and abstaining only lose messages, so safety does not depend on them. Nothing is stored, so every
@@ -47,6 +56,8 @@ FASTER_FACTOR: Final = 3
 _MEMORY_TIMEOUTS: Final = 10
 #: Peer timeouts after which a leader ignores a follower's last report.
 _REPORT_TIMEOUTS: Final = 2
+#: Peer timeouts without any delay, after which a member that was out of service returns to it.
+_RECOVERY_TIMEOUTS: Final = 2
 #: Peer timeouts for which a former leader abstains at most: enough for three elections.
 _ABSTAIN_TIMEOUTS: Final = 6
 #: A leader waits this many times as long before it abstains again, unless an entry was committed meanwhile.
@@ -66,6 +77,12 @@ class Problem(StrEnum):
     BACKEND = "has a stalled backend"
     BEHIND = cluster_health.BEHIND
     REPLICATION = "cannot replicate its entries"
+    LAGGING = "does not receive the committed entries"
+    READS = "cannot confirm reads"
+    WRITES = "cannot forward writes"
+
+
+_LINK_PROBLEMS: Final = (Problem.LAGGING, Problem.READS, Problem.WRITES)
 
 
 class _Report(NamedTuple):
@@ -96,7 +113,7 @@ class Fitness:
         peer_timeout: See ``MemberConfig.peer_timeout``.
     """
 
-    PENDING_WORK = ("problem", "is_paused", "is_cluster_full", "_unapplied")
+    PENDING_WORK = ("problem", "is_paused", "is_out_of_service", "is_cluster_full", "_unapplied")
 
     def __init__(
         self,
@@ -129,6 +146,8 @@ class Fitness:
         self.is_paused = False
         #: Whether the pause has lasted for so long that requests should not wait for its end.
         self.rejects_requests = False
+        #: Whether it rejects leases and ends watches, so that its clients move their work elsewhere.
+        self.is_out_of_service = False
         #: Whether no quorum has disk space, as far as this member knows.
         self.is_cluster_full = False
         #: Called when ``is_cluster_full`` has changed.
@@ -142,6 +161,15 @@ class Fitness:
         self._full_backlog = _Stopwatch()
         self._installation = _Stopwatch()
         self._pause = _Stopwatch()
+        self._lag = _Stopwatch()
+        self._read_round = _Stopwatch()
+        self._unable_to_serve = _Stopwatch()
+        self._recovery = _Stopwatch()
+        self._is_lagging = False  # according to the leader's last heartbeat
+        self._blocked_count = 0  # as in ``Links``, at the last tick
+        self._blocked_at_ms = deque([-inf, -inf], maxlen=2)  # the last two times that it has grown
+        self._link_problem: Problem | None = None
+        self._lagging_peers: list[int] = []  # on a leader
         self._unapplied: deque[tuple[int, int]] = deque()  # commit indexes, each with the time of its tick
         self._delays_ms: dict[Problem, int] = {}  # at the last tick; short ones are omitted
         self._peak_ms = 0  # the longest recent one
@@ -157,16 +185,21 @@ class Fitness:
         self._abstentions = 0  # since the commit index has last changed
         self._abstained_at_index = 0
 
-    def tick(self, state: RaftState, wal_write: object) -> int:
+    def tick(self, state: RaftState, wal_write: object, read_round: int) -> int:
         """Advance one tick. Return the voter to which this member should transfer its leadership, or 0.
 
-        ``wal_write`` identifies the WAL write in progress, and is None if there is none.
+        Args:
+            wal_write: Identifies the WAL write in progress; None if there is none.
+            read_round: See ``ReadIndexQueue.unconfirmed_context``.
         """
         self._now_ms += state.config.tick_ms
         self.pace.tick(state)
         self._measure_delays(state, wal_write)
+        self._link_problem = self._find_link_problem(state, read_round)
+        self._lagging_peers = self._find_lagging_peers(state)
         self._update_abstention(state)
         self.update(state)
+        self._update_service()
         if self.problem is not None:
             self._world.probe.log(
                 "warn", f"this member is unfit: it {self.problem}", paused=self.is_paused, hint=self._advice()
@@ -182,7 +215,7 @@ class Fitness:
     def _advice(self) -> str:
         if self.problem is Problem.NO_SPACE:
             return "remove other files from its disks, or enlarge them"
-        if self.problem is Problem.REPLICATION:
+        if self.problem is Problem.REPLICATION or self.problem in _LINK_PROBLEMS:
             return "check the network to its peers, including the MTU"
         return f"work has been pending for at least {self._stall_ms / 1000:g}s; check its disks and its CPU"
 
@@ -219,6 +252,43 @@ class Fitness:
             unapplied.popleft()
         return self._now_ms - unapplied[0][1] if unapplied else 0
 
+    def _find_link_problem(self, state: RaftState, read_round: int) -> Problem | None:
+        is_follower = state.leader_id not in (0, state.config.node_id)
+        self._is_lagging = self._is_lagging and is_follower
+        # A member that has just resumed or restarted gets one timeout to catch up.
+        lag_ms = self._lag.age_ms(self._is_lagging and not self.is_paused, self._now_ms) - self._timeout_ms
+        round_ms = self._read_round.age_ms(is_follower and read_round, self._now_ms)
+        if self._blocked_count != self._links.blocked_count:
+            self._blocked_count = self._links.blocked_count
+            self._blocked_at_ms.append(self._now_ms)
+        # If all disks are slow, one of the followers is always behind, and a new leader confirms no read.
+        limit_ms = max(self._stall_ms, FASTER_FACTOR * self._quorum_delay_ms)
+        if self._stall_ms + lag_ms >= limit_ms:
+            return Problem.LAGGING
+        if round_ms >= limit_ms:
+            return Problem.READS
+        # After a short partition, one connection may recover before the other. So a single time is no proof.
+        previous_ms, latest_ms = self._blocked_at_ms
+        memory_ms = _MEMORY_TIMEOUTS * self._timeout_ms
+        if is_follower and self._now_ms - latest_ms < memory_ms and latest_ms - previous_ms < memory_ms:
+            return Problem.WRITES
+        return None
+
+    def _update_service(self) -> None:
+        """Set ``is_out_of_service``. A short problem changes nothing, and a recurring one has no gaps."""
+        cannot_serve = self.is_paused or self._link_problem is not None
+        if self._unable_to_serve.age_ms(cannot_serve, self._now_ms) >= self._timeout_ms:
+            if not self.is_out_of_service:
+                self._world.probe.log("warn", "this member is out of service: it rejects leases")
+            self.is_out_of_service = True
+        # A member needs 12 s for each batch of entries, and is fit for the first 3 of them. One renewal in
+        # that time would keep a lease alive.
+        has_delay = self._delay_ms > FASTER_FACTOR * self._quorum_delay_ms
+        is_recovering = self.is_out_of_service and not cannot_serve and not has_delay
+        if self._recovery.age_ms(is_recovering, self._now_ms) >= _RECOVERY_TIMEOUTS * self._timeout_ms:
+            self._world.probe.log("info", "this member is in service again")
+            self.is_out_of_service = False
+
     def update(self, state: RaftState) -> None:
         """Renew the judgment. Between ticks, only the disk space and the leader's heartbeats change it."""
         had_problem = self.problem is not None
@@ -233,7 +303,7 @@ class Fitness:
 
         # The core ignores entries while it installs a snapshot, and the leader would repeat them after every
         # heartbeat. Loading a large snapshot takes minutes.
-        is_loading = self.problem is not None and state.installing is not None
+        is_loading = self.problem not in (None, *_LINK_PROBLEMS) and state.installing is not None
         # Member 3 has paused for an hour, and is needed when 2 fails. What it has missed would fill its disk.
         cannot_catch_up = (
             self._leader_commit > state.log.last_index and self._backlog.size_bytes > self.reserve_room_bytes
@@ -244,7 +314,9 @@ class Fitness:
         self.is_paused = is_outpaced or is_loading or cannot_catch_up
         # If all disks fill together, each member pauses until the next heartbeats show that.
         self.rejects_requests = self._pause.age_ms(self.is_paused, self._now_ms) >= self._timeout_ms
-        self.affects_messages = bool(self.problem or self._peak_ms or self._quorum_delay_ms)
+        self.affects_messages = bool(
+            self.problem or self._peak_ms or self._quorum_delay_ms or self._lagging_peers
+        )
 
         is_cluster_full = self._quorum_delay_ms == _NO_SPACE
         if is_cluster_full != self.is_cluster_full:
@@ -258,7 +330,7 @@ class Fitness:
         for problem, delay_ms in self._delays_ms.items():
             if delay_ms >= self._stall_ms:
                 return problem
-        return Problem.REPLICATION if self._abstains_until_ms else None
+        return Problem.REPLICATION if self._abstains_until_ms else self._link_problem
 
     def _is_slower_than(self, other_delay_ms: int) -> bool:
         return self._delay_ms >= max(self._stall_ms, FASTER_FACTOR * other_delay_ms)
@@ -275,8 +347,9 @@ class Fitness:
             return
         if type(message) is HeartbeatReply:
             self._reports[message.sender] = _Report(message.delay_ms, self._now_ms)
-        elif type(message) is HeartbeatRequest:
-            if not message.quiet and message.quorum_delay_ms != self._quorum_delay_ms:
+        elif type(message) is HeartbeatRequest and not message.quiet:
+            self._is_lagging = message.is_lagging
+            if message.quorum_delay_ms != self._quorum_delay_ms:
                 self._quorum_delay_ms = message.quorum_delay_ms
                 self.update(state)
         elif type(message) is AppendRequest:
@@ -294,7 +367,8 @@ class Fitness:
                 is_paused = self.is_paused or self._backlog.is_full
                 message = replace(message, is_paused=is_paused, delay_ms=self._recent_delay_ms)
             elif type(message) is HeartbeatRequest:
-                message = replace(message, quorum_delay_ms=self._quorum_delay_ms)
+                is_lagging = message.to in self._lagging_peers
+                message = replace(message, quorum_delay_ms=self._quorum_delay_ms, is_lagging=is_lagging)
             adjusted.append(message)
         return adjusted
 
@@ -303,6 +377,14 @@ class Fitness:
     def has_reported_unfit(self, member_id: int) -> bool:
         """Return whether a member has reported to this leader that it is unfit, or has recently been."""
         return member_id in self._reports and self._reports[member_id].delay_ms >= self._stall_ms
+
+    def _find_lagging_peers(self, state: RaftState) -> list[int]:
+        """Return the members that lack entries which were committed long ago. They are never a quorum."""
+        # A new leader knows of no entry that a follower has, until that follower has stored its no-op.
+        has_led_long = self._now_ms - self._leads_since_ms >= self._stall_ms
+        if not has_led_long or state.log.term_at(state.commit_index) != state.current_term:
+            return []
+        return self.pace.lagging(state)
 
     def _update_quorum_delay(self, state: RaftState) -> None:
         """Derive the quorum delay from the reports. It keeps its value while no quorum reports."""

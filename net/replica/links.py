@@ -14,3 +14,5 @@ class Links:
     connected_at: dict[int, float] = field(default_factory=dict)
     #: When a peer last reported that it is still receiving a large message (``net.peers.pings``).
     slow_transfer_at: float = -inf
+    #: How often the main connection to the leader has timed out while the priority connection worked.
+    blocked_count: int = 0

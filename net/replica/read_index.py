@@ -5,7 +5,8 @@ the reads that arrived before it began wait for the state machine to apply its r
 are in flight, so batches grow with the load.
 
 A round without a response in time is retried with a new one, because its messages may be lost. They may also
-just be slow, so its response still counts. Otherwise no read would ever complete on a slow link.
+just be slow, so its response still counts. Otherwise no read would ever complete on a slow link. The retries
+continue after the reads have timed out, so that the member learns when it is fit again (``fitness``).
 
 Invariants: a context is never reused (see the mutation read-context-reused), and a read is served only by a
 round that started after the read arrived.
@@ -54,6 +55,8 @@ class ReadIndexQueue:
         # The callbacks of ``enqueue_confirmation``, each with the latest context when it arrived.
         self._leadership_checks: deque[tuple[int, Done]] = deque()
         self._awaits_retry = False  # after a dropped round: wait for the next tick or leader change
+        #: The first round since the latest confirmation or leader change; 0 if none has begun.
+        self.unconfirmed_context = 0
         self.overdue_rounds = 0  # since startup
         self.timed_out_reads = 0  # since startup
 
@@ -64,7 +67,9 @@ class ReadIndexQueue:
             return len(self._rounds) < ROUNDS_IN_FLIGHT and not self._awaits_retry
         # A requested read needs a retry only when no round is left in flight. If one is left, that round
         # either confirms the read or ends soon.
-        return bool(self._requested) and not self._rounds and not self._awaits_retry
+        return (
+            bool(self._requested or self.unconfirmed_context) and not self._rounds and not self._awaits_retry
+        )
 
     @property
     def pending_count(self) -> int:
@@ -100,6 +105,7 @@ class ReadIndexQueue:
         """Start a round for all unconfirmed reads and return its context. ``now`` is monotonic."""
         self._context += 1
         self._rounds[self._context] = now
+        self.unconfirmed_context = self.unconfirmed_context or self._context
         if self._waiting:
             self._requested[self._context] = self._waiting
             self._waiting = []
@@ -112,6 +118,7 @@ class ReadIndexQueue:
             if not is_new_confirmation:
                 continue
             self._confirmed_context = state.context
+            self.unconfirmed_context = 0
             # This round began after all earlier ones, so it confirms their reads too. A context of an earlier
             # process is lower than all of these, so it matches no read.
             for context in list(self._rounds):
@@ -157,6 +164,7 @@ class ReadIndexQueue:
     def leader_changed(self) -> None:
         """Retry all rounds immediately with the new leader."""
         self._rounds.clear()
+        self.unconfirmed_context = 0
         self._awaits_retry = False
 
     def sweep(self, now: float, error: RpcError) -> None:
@@ -182,6 +190,7 @@ class ReadIndexQueue:
     def fail_all(self, error: RpcError) -> None:
         """Fail all pending reads with ``error``, at shutdown."""
         self._rounds.clear()
+        self.unconfirmed_context = 0
         for done in self._take_expired(inf):
             done(error)
 

@@ -18,6 +18,7 @@ from tercet.core.rpc_errors import (
     NOT_SUPPORTED_FOR_LEARNER,
     PAUSED,
     TIMEOUT_LEADER_FAIL,
+    UNFIT,
     RpcError,
 )
 from tercet.core.rpc_errors import Status as Code
@@ -159,7 +160,7 @@ class RetryState:
         self._is_in_flight = False
         if isinstance(error, OutcomeUnknown) and is_write(self.path, self.message):
             self._unknown_write = error  # for ``check_definite``
-        if isinstance(error, NotProcessed) or error == PAUSED:
+        if isinstance(error, NotProcessed) or error in (PAUSED, UNFIT):
             # An earlier unknown outcome must not become definite.
             self._last_error = self._last_error or error
             return RetryDecision(switch_endpoint=True)

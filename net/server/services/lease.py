@@ -19,7 +19,6 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, sorted_in_pages
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.lease_expiry import LeaseExpirer
-from tercet.net.replica.fitness import Problem
 from tercet.net.replica.replica import Replica
 from tercet.net.server.auth.authenticator import Authenticator
 
@@ -78,6 +77,7 @@ class LeaseService:
         request = rpc.LeaseGrantRequest.FromString(call.message)
         if request.TTL > MAX_TTL:
             raise rpc_errors.LEASE_TTL_TOO_LARGE.fresh()
+        self._require_fit()
         quota = self._quota
         if quota.near_limit and quota.reject_if_full(LEASE_COST, partial(self._responses.finish, call)):
             return  # the call fails once the alarm is raised
@@ -87,6 +87,12 @@ class LeaseService:
         done = partial(self._on_granted, call)
         payload = request.SerializeToString()
         self._replica.requests.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
+
+    def _require_fit(self) -> None:
+        # A client of only this member could not use a lock, release it or see its turn. It would block the
+        # other contenders until an operator has repaired the member.
+        if self._replica.fitness.is_out_of_service:
+            raise rpc_errors.UNFIT.fresh()
 
     def _unused_id(self) -> int:
         """Return a random ID that no applied lease has."""
@@ -145,11 +151,7 @@ class LeaseService:
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
     def keep_alive(self, batch: RequestBatch) -> None:
         """Serve requests of a keep-alive stream. The user must be allowed to write each lease's keys."""
-        # A client of only this member could neither release a lock nor see its turn, and would block the
-        # other contenders until an operator makes room. A stalled disk often recovers, so it costs no lease.
-        fitness = self._replica.fitness
-        if fitness.problem is Problem.NO_SPACE and fitness.rejects_requests:
-            raise rpc_errors.PAUSED.fresh()
+        self._require_fit()
         self._renewals.start(batch)
 
     async def run(self) -> None:

@@ -167,12 +167,13 @@ class WatchService:
         """End the streams that require a leader if there is none for several election timeouts."""
         while True:
             await self.world.clock.sleep(self.election_timeout)
-            # A paused member gets no events either, and the client should move to another one.
-            if self.member.leader_id and not self.member.fitness.is_paused:
+            if self.member.leader_id:
                 self._leaderless_checks = 0
             else:
                 self._leaderless_checks += 1
-            if self._leaderless_checks >= _LEADERLESS_CHECKS:
+            # A member that is out of service may get no events either. A waiter for a lock would miss its
+            # turn, and block all later ones, because it renews its lease through another member.
+            if self._leaderless_checks >= _LEADERLESS_CHECKS or self.member.fitness.is_out_of_service:
                 for stream in list(self._need_leader):
                     stream.end(rpc_errors.NO_LEADER)
 

@@ -7,35 +7,31 @@ from functools import partial
 import pytest
 
 from tercet.jepsen_like.campaign.plan import run_plan
-from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
 
 pytestmark = pytest.mark.costly
 
-HUNG_DISK = (Fault(1000, "slow-backend", 5000, ("n1",), 6000),)
-#: The workload, the faults and a part of the anomaly, by bug.
+#: The workload and a part of the anomaly, by bug.
 CASES = {
-    "spread-releases-early": ("spread", (), "at the same time"),
-    "spread-settles-early": ("spread", (), "a crash loop has ended the tasks"),
-    "spread-ignores-fitness": ("spread", HUNG_DISK, "unfit and has paused"),
-    "spread-reuses-token": ("spread-table", (), "after a write with an unknown outcome"),
-    "spread-ignores-deletion": ("spread-table", (), "one task for each key, after a"),
+    "spread-releases-early": ("spread", "at the same time"),
+    "spread-settles-early": ("spread", "a crash loop has ended the tasks"),
+    "spread-reuses-token": ("spread-table", "after a write with an unknown outcome"),
+    "spread-ignores-deletion": ("spread-table", "one task for each key, after a"),
 }
 
 
 @pytest.mark.parametrize("bug", CASES)
 def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
-    workload, schedule, anomaly = CASES[bug]
+    workload, anomaly = CASES[bug]
     plan = partial(
         seeded_plan,
-        nodes=3 if schedule else 1,
+        nodes=1,
         seconds=6.0,
         clients=1,
         pause_ms=2000,
         workloads=("register", workload),
-        schedule=schedule,
         knobs={"spread.buckets": 5},
     )
     for seed in scan(range(1, 20)):

@@ -53,14 +53,24 @@ def test_response_to_a_round_of_another_process_confirms_nothing() -> None:
     assert not reads.results
 
 
+def test_rounds_continue_without_reads_until_one_is_confirmed() -> None:
+    reads = Reads()
+    reads.enqueue("read", deadline=0.1)
+    first = reads.queue.start_round(now=0.0)
+    reads.queue.sweep(RETRY_SECONDS, rpc_errors.TIMEOUT)
+    assert reads.queue.should_start_round
+    second = reads.queue.start_round(now=RETRY_SECONDS)
+    assert reads.queue.unconfirmed_context == first
+    reads.respond(second)
+    assert not reads.queue.unconfirmed_context and not reads.queue.should_start_round
+
+
 def test_read_times_out_while_its_round_is_in_flight() -> None:
     reads = Reads()
     reads.enqueue("read", deadline=0.1)
     reads.queue.start_round(now=0.0)
     reads.queue.sweep(0.1, rpc_errors.TIMEOUT)
     assert reads.results == {"read": rpc_errors.TIMEOUT}
-    reads.queue.sweep(RETRY_SECONDS, rpc_errors.TIMEOUT)
-    assert not reads.queue.should_start_round
 
 
 ACTIONS = st.sampled_from(["read", "start", "start", "respond", "drop", "tick", "leader"])

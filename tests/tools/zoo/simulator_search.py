@@ -121,7 +121,6 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "spread-reuses-token": SearchHint("all", (3,), "spread-table"),
         "spread-releases-early": SearchHint("all", (3,), "spread"),
         "spread-settles-early": SearchHint("all", (3,), "spread"),
-        "spread-ignores-fitness": SearchHint("all", (3,), "spread"),
         "spread-ignores-deletion": SearchHint("all", (3,), "spread-table"),
         "job-lost-on-failure": SearchHint("all", (3,), "jobs"),
         "job-finishes-twice": SearchHint("all", (3,), "jobs"),

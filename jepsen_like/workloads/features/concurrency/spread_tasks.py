@@ -17,7 +17,6 @@ from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
-from tercet.net.embed.in_process import LocalClient
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.rows.table import Table
@@ -30,7 +29,6 @@ from .holders import Hold, check_exclusion, recording_hold
 _POLL_SECONDS: Final = 0.2
 _WRITE_FRACTION: Final = 0.03  # of a task's polls
 _CANCEL_FRACTION: Final = 0.5  # of the writes that a task may cancel
-_PAUSED_POLLS_MAX: Final = 5  # for which a task may go on while its member has paused
 
 
 class Chores(StateMachine):
@@ -139,17 +137,10 @@ class Tasks:
         """Write at the start, at random times, and at the end."""
         feature = self._feature
         db = OpenClient(client)
-        is_embedded = isinstance(client, LocalClient)
-        member = feature.context.running_replica(client.endpoints[0]) if is_embedded else None
-        paused_polls = 0
         await self._write_or_cancel(client, run)
         while run.ending is None:
             await client.world.clock.sleep(_POLL_SECONDS)
-            paused_polls = paused_polls + 1 if member and member.fitness.is_paused else 0
-            if paused_polls:
-                text = f"{self._name}/{run.key} still runs on a member that is unfit and has paused"
-                feature.check(paused_polls <= _PAUSED_POLLS_MAX, text, run.hold.since)
-            elif feature.rng.random() < _WRITE_FRACTION:
+            if feature.rng.random() < _WRITE_FRACTION:
                 await self._write_or_cancel(client, run)
         if run.ending == "finish":
             outcome = await feature.attempt("finish", partial(db.call, Chores.finish, run.key, held=run.held))

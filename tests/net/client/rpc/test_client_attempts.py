@@ -328,7 +328,6 @@ def test_client_rejects_a_negative_timeout_and_another_event_loop() -> None:
         client = open_client(world, urls("a"), request_timeout=0)
         client.check_loop()
         async with client:
-            assert not client.is_member_paused()
             await trio.to_thread.run_sync(client.check_loop)
             with pytest.raises(RuntimeError, match="another event loop"):
                 await trio.to_thread.run_sync(trio.run, client.connection)

@@ -15,6 +15,7 @@ from tercet.core.rpc_errors import (
     PERMISSION_DENIED,
     TIMEOUT,
     TIMEOUT_LEADER_FAIL,
+    UNFIT,
     USER_EMPTY,
 )
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, rpc_error
@@ -55,6 +56,7 @@ def sent_state(idempotent: bool = False) -> RetryState:
         (PERMISSION_DENIED, GIVE_UP, GIVE_UP),
         (USER_EMPTY, GIVE_UP, GIVE_UP),
         (PAUSED, FAIL_OVER, FAIL_OVER),
+        (UNFIT, FAIL_OVER, FAIL_OVER),
         (NO_LEADER, GIVE_UP_AND_SWITCH, GIVE_UP_AND_SWITCH),
         (TIMEOUT_LEADER_FAIL, RetryDecision(), GIVE_UP),
     ],

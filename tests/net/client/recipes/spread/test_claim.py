@@ -58,7 +58,7 @@ async def test_run_is_lost_when_it_ends_or_with_its_claim_or_lease(claim: Claim)
     cancelled.cancel(Reason.ROW_DELETED)
     assert (ended.lost, cancelled.lost, running.lost, claim.lost) == (True, True, False, False)
     claim.cancel(Reason.LEFT)
-    claim.cancel(Reason.PAUSED)
+    claim.cancel(Reason.ACCESS_DENIED)
     assert (running.lost, claim.lost, claim.reason) == (True, True, Reason.LEFT)
     assert claim.cancel_scope.cancel_called and running.exclusive_seconds() > 1
     claim.is_deleted = True

@@ -206,20 +206,15 @@ async def test_node_without_its_listing_releases_its_keys_and_joins_again(env: R
     assert (x.keys, list(await env.rpc.leases())) == ("a", [x.claims["a"].lease.id])
 
 
-@pytest.mark.parametrize("reason", [Reason.PAUSED, Reason.ACCESS_DENIED])
 @recipe_test
-async def test_unfit_node_keeps_its_keys_for_at_most_one_ttl(
-    env: RecipeEnv, monkeypatch: pytest.MonkeyPatch, reason: Reason
-) -> None:
+async def test_node_without_access_keeps_its_keys_for_at_most_one_ttl(env: RecipeEnv) -> None:
     x = await join(env, ttl=2)
     x.cleanup_seconds = 4.5
-    monkeypatch.setattr(env.client, "is_member_paused", lambda: reason is Reason.PAUSED)
-    x.has_access = reason is Reason.PAUSED
+    x.has_access = False
     await trio.sleep(2)
-    assert x.claims["a"].reason is reason and await rows(env, "owners/")
+    assert x.claims["a"].reason is Reason.ACCESS_DENIED and await rows(env, "owners/")
     await trio.sleep(2)
     assert not await rows(env) and env.client.calls.count("LeaseGrant") == 1
-    monkeypatch.undo()
     x.has_access = True
     x.cleanup_seconds = 0
     await until(lambda: len(x.started) == 2, 2)

@@ -129,7 +129,7 @@ async def test_row_does_not_start_if_its_claim_is_lost_while_it_waits(env: Recip
     async def task(key: int, held: Any) -> None:
         tokens.append(held.revision)
         if len(tokens) == 1:
-            held.claim.cancel(Reason.PAUSED)
+            held.claim.cancel(Reason.ACCESS_DENIED)
         await trio.sleep_forever()
 
     await env.other.call(Jobs.change, [1, 2], [])

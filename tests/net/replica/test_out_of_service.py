@@ -1,0 +1,155 @@
+"""A member that cannot serve its clients keeps none of their leases alive, unless no other member could."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+
+import tercet
+
+pytestmark = pytest.mark.costly
+
+LARGE = "x" * 3000
+#: Faults of one member that leave it in contact with the leader, with their amounts.
+FAULTS = {"mtu": 1400, "no-appends": 0, "no-reads": 0, "slow-apply": 12_000, "slow-disk": 20_000}
+
+
+@dataclass
+class Contender:
+    """Waits for a lock, and then reads and writes until it loses it."""
+
+    endpoints: list[str]
+    ttl: int = 3
+    history: list[str] = field(default_factory=list)
+
+    async def run(self) -> None:
+        async with tercet.connect(*(f"{name}:2379" for name in self.endpoints)) as db:
+            try:
+                async with db.lock("lock", ttl=self.ttl) as held:
+                    self.history.append("acquired")
+                    while True:
+                        with suppress(tercet.TercetError):
+                            await db.get("input")
+                            await db.put("output", "small", held=held)
+                        await trio.sleep(1)
+            except tercet.LeaseLost:
+                self.history.append("lost")
+
+
+class Run:
+    def __init__(self, world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        self.world = world
+        self.db = db
+        self.followers = [name for name in world.members if name != world.leader]
+
+    async def start(self, host: str, contender: Contender) -> Contender:
+        self.world.host(host).start(contender.run)
+        await trio.sleep(0.5)
+        return contender
+
+    async def write_for(self, seconds: float, value: str = LARGE) -> None:
+        with trio.move_on_after(seconds):
+            while True:
+                with suppress(tercet.TercetError):
+                    await self.db.put("input", value)
+                await trio.sleep(1)
+
+
+def simulate(test: Callable[[Run], Awaitable[None]]) -> None:
+    async def main(world: tercet.SimulatedWorld) -> None:
+        await trio.sleep(3)
+        async with tercet.connect(f"{world.leader}:2379") as db:
+            await test(Run(world, db))
+
+    tercet.SimulatedWorld(1, members=3).run(main)
+
+
+@pytest.mark.parametrize("kind", FAULTS)
+def test_lock_passes_from_a_client_of_the_unfit_member_to_one_that_can_use_another(kind: str) -> None:
+    async def test(run: Run) -> None:
+        unfit, fit = run.followers
+        holder = await run.start("holder", Contender([unfit]))
+        waiter = await run.start("waiter", Contender([unfit, fit], ttl=5))
+        with run.world.inflict(kind, unfit, amount=FAULTS[kind]):
+            await run.write_for(13)
+            assert (holder.history, waiter.history) == (["acquired", "lost"], ["acquired"])
+            async with tercet.connect(f"{unfit}:2379", timeout=1) as db:
+                with pytest.raises(tercet.Unavailable, match="unfit and serves no leases"):
+                    async with db.lease():
+                        pass
+        await trio.sleep(35 if kind.startswith("slow") else 5)  # for the work that has begun
+        async with tercet.connect(f"{unfit}:2379") as db, db.lease():
+            assert waiter.history == ["acquired"]
+
+    simulate(test)
+
+
+def test_node_loses_its_lease_if_only_its_own_large_writes_are_lost() -> None:
+    peers = {name: name for name in ("n1", "n2", "n3")}
+    losers = []
+
+    async def serve(name: str) -> None:
+        async with tercet.member(name, peers=peers) as db:
+            with suppress(tercet.LeaseLost):
+                async with db.lease(ttl=3):
+                    await trio.sleep(4)
+                    while True:
+                        with suppress(tercet.TercetError):
+                            await db.put("key", LARGE if name == unfit else "small")
+                        await trio.sleep(1)
+            losers.append(name)
+            await trio.sleep_forever()
+
+    async def main(world: tercet.SimulatedWorld) -> None:
+        nonlocal unfit
+        for name in peers:
+            world.host(name).start(serve, name)
+        await trio.sleep(3)
+        unfit = next(name for name in peers if name != world.leader)
+        world.inflict("mtu", unfit, amount=1400)
+        await trio.sleep(22)
+
+    unfit = ""
+    tercet.SimulatedWorld(1).run(main)
+    assert losers == [unfit]
+
+
+def test_member_that_is_fit_between_two_slow_batches_stays_out_of_service() -> None:
+    async def test(run: Run) -> None:
+        holder = await run.start("holder", Contender(run.followers[:1], ttl=20))
+        run.world.inflict("slow-apply", run.followers[0], amount=12_000)
+        await run.write_for(26, "small")
+        assert holder.history == ["acquired", "lost"]
+
+    simulate(test)
+
+
+def test_stall_that_ends_within_the_ttl_costs_no_lease() -> None:
+    async def test(run: Run) -> None:
+        holder = await run.start("holder", Contender(run.followers[:1], ttl=15))
+        with run.world.inflict("no-appends", run.followers[0]):
+            await run.write_for(8)
+        await run.write_for(12)
+        assert holder.history == ["acquired"]
+
+    simulate(test)
+
+
+@pytest.mark.parametrize(
+    ("kind", "amount"), [("slow-apply", 12_000), ("slow-disk", 5000), ("slow-backend", 12_000)]
+)
+def test_no_lease_is_lost_if_all_members_are_slow(kind: str, amount: int) -> None:
+    async def test(run: Run) -> None:
+        with ExitStack() as faults:
+            holders = [await run.start(f"holder-{name}", Contender([name])) for name in run.world.members]
+            for name in run.world.members:
+                faults.enter_context(run.world.inflict(kind, name, amount=amount))
+            await run.write_for(30, "small")
+        await trio.sleep(15)
+        assert [holder.history for holder in holders] == [["acquired"], [], []]
+
+    simulate(test)
