@@ -225,6 +225,17 @@ def test_injected_fault_and_written_replay_argument_fire(tmp_path: Path) -> None
 
 
 @pytest.mark.costly
+def test_progress_example_passes_and_fails_if_the_tasks_stay(tmp_path: Path) -> None:
+    example = block("python", "# test_progress.py")
+    (tmp_path / "test_progress.py").write_text(example)
+    assert "1 passed" in run_pytest(tmp_path)
+    (tmp_path / "test_progress.py").write_text(
+        example.replace("tick, db, ticks)", "tick, db, ticks, ttl=60)")
+    )
+    assert "TooSlowError" in run_pytest(tmp_path, "--tercet-replay=0")
+
+
+@pytest.mark.costly
 def test_example_with_fixtures_passes(tmp_path: Path) -> None:
     (tmp_path / "test_greeting.py").write_text(block("python", "# test_greeting.py"))
     assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
