@@ -121,12 +121,16 @@ class ClientContext(Protocol):
         """
 
     async def run_embedded(
-        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str]
-    ) -> None:
+        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str],
+        endpoint: int | None = None, request_timeout: float = _CALL_SECONDS,
+    ) -> None:  # fmt: skip
         """Run a program in a member's process, with the in-process client, until it returns.
 
         Faults pause and kill it together with that member. It starts again when the member does, or on
         another member after a removal. Only the simulator supports this.
+
+        Args:
+            endpoint: Index of the member. None selects it by the number of the client.
         """
 
 
@@ -195,8 +199,9 @@ class _SimClientContext:
         return rpc_client_of(db)
 
     async def run_embedded(
-        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str]
-    ) -> None:
+        self, program: Callable[[RpcClient], Awaitable[None]], login: tuple[str, str],
+        endpoint: int | None = None, request_timeout: float = _CALL_SECONDS,
+    ) -> None:  # fmt: skip
         """See ``ClientContext``."""
         cluster = self._cluster
         has_returned = False
@@ -215,7 +220,7 @@ class _SimClientContext:
                 member.config.advertise_client_urls,
                 has_leader=lambda: running.replica.leader_id != 0,
                 fail_member=running.fail,
-                request_timeout=_CALL_SECONDS,
+                request_timeout=request_timeout,
                 login=login,
             )
             try:
@@ -227,8 +232,9 @@ class _SimClientContext:
                 if member.process.alive:  # otherwise it only unwinds, like any program that was killed
                     raise
 
+        position = self.number if endpoint is None else endpoint
         while not has_returned:
-            member = cluster.registered.get(cluster.names[self.number % len(cluster.names)])
+            member = cluster.registered.get(cluster.names[position % len(cluster.names)])
             if member is None or not is_serving(member):
                 await self._sim.sleep(_POLL_SECONDS)
                 continue

@@ -3,6 +3,7 @@
 Other runs check progress only after healing, so they pass if slowness stops a cluster. Here the fault leaves
 a quorum that can communicate. Requests must complete within bounds that follow from the fault
 (``workloads.progress``), and the members' buffers must stay within their limits (``sim.checkers.buffers``).
+In about half of the runs, an application must make progress too (``workloads.framework_progress``).
 Before the fault heals, the reported health is compared with the truth (``sim.faults.health_drill``).
 
 A bound holds only for the timers, knobs and load for which it was derived. A plan therefore stores only the
@@ -14,17 +15,22 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import ceil
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
+from tercet.core.lifecycle import ABSENT_TIMEOUTS
 from tercet.core.suggest import unknown_name_message
+from tercet.net.peers.transport import IDLE_TIMEOUTS
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.backend import DEFRAGMENT_STEP_NS
 
+from ..workloads.framework_progress import PAUSE_SECONDS, SETUP_SECONDS, FrameworkBounds
 from ..workloads.progress import PROBE_BYTES, Bounds, BulkLoad
 
 #: A smaller cluster tolerates no failure.
@@ -38,6 +44,13 @@ _ELECTION_SECONDS: Final = 1.0  # the default election timeout
 _FAILOVER_SECONDS: Final = 8 * _ELECTION_SECONDS
 #: A leader notices after this time that its work does not finish.
 _STALL_SECONDS: Final = 3 * _ELECTION_SECONDS
+#: A member rejects leases one timeout after it is unfit. A blocked connection must time out twice for that.
+_UNFIT_SECONDS: Final = 2 * (_STALL_SECONDS + _ELECTION_SECONDS) + _ELECTION_SECONDS
+#: A silent member may be replaced after this time: its connections time out, and then it is absent.
+_ABSENT_SECONDS: Final = (IDLE_TIMEOUTS + 1 + ABSENT_TIMEOUTS) * _ELECTION_SECONDS
+_HUNG_DISK: Final = 60_000  # the factor for the time of an fsync
+_FRAMEWORK_FRACTION: Final = 0.5  # of the runs whose fault leaves the choice
+_CALL_SECONDS: Final = 5.0  # the default timeout of a client
 #: Longer than the fault phase of any run, including the health drill at its end.
 _UNTIL_HEALING_MS: Final = 600_000
 #: With these knobs, a few hundred kB reach the limits on a member's buffers.
@@ -65,21 +78,29 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     """A lasting fault with everything that its bounds assume.
 
     Attributes:
-        faults: ``conditions_of`` makes them last until healing.
-        seconds: How long the bounds apply: enough for several rounds, and for one that exceeds its bound.
+        faults: ``conditions_of`` makes those without a duration last until healing.
+        start_seconds: When the bounds begin to apply, because a quorum is healthy from then on.
+        seconds: When they end: late enough for several rounds, and for one that exceeds its bound.
+        faulty: The members that may serve no client.
+        framework: The bounds of the application; None if the run has none.
         load: The bulk writer, or None.
         knobs: Override those of the plan.
         options: ``MemberConfig`` fields for all members.
         checks_health: Whether the run ends with the health drill, which needs all members to be voters.
+        needs_peers: Whether the members must start with ``peers``.
     """
 
     faults: tuple[Fault, ...]
     bounds: Bounds
+    start_seconds: float = 0.0
     seconds: float = 8.0
+    faulty: tuple[str, ...] = ()
+    framework: FrameworkBounds | None = None
     load: BulkLoad | None = None
     knobs: Mapping[str, int] = {}
     options: Mapping[str, Any] = {}
     checks_health: bool = True
+    needs_peers: bool = False
 
     @property
     def entry_bytes(self) -> int:
@@ -151,7 +172,15 @@ def _without_one_member(faults: tuple[Fault, ...]) -> Conditions:
         failover_seconds=_FAILOVER_SECONDS,
         excused_members=1,
     )
-    return Conditions(faults=faults, bounds=bounds, seconds=9.0, load=_STEADY_LOAD, knobs=_SMALL_BUFFERS)
+    return Conditions(
+        faults=faults,
+        bounds=bounds,
+        seconds=9.0,
+        # If a member cannot send to the leader, either of them may lose its role.
+        faulty=faults[0].targets,
+        load=_STEADY_LOAD,
+        knobs=_SMALL_BUFFERS,
+    )
 
 
 def _slow_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
@@ -167,7 +196,8 @@ def _slow_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
         # The slowest member may fall behind the load, because the others form a quorum.
         bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
         seconds=10.0,
-        load=msgspec.structs.replace(_STEADY_LOAD, timeout_seconds=bound),
+        faulty=targets if len(targets) == 1 else (),
+        load=replace(_STEADY_LOAD, timeout_seconds=bound),
         knobs=_SMALL_BUFFERS,
     )
 
@@ -194,6 +224,7 @@ def _slow_backend(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     return Conditions(
         faults=(fault,),
         bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
+        faulty=fault.targets,
         load=_STEADY_LOAD,
         knobs=_SMALL_BUFFERS,
     )
@@ -233,7 +264,7 @@ def _unfit_member(kind: str, amount: int, rng: random.Random, members: tuple[str
         preparation = Fault(4500, "grow", amount=2)
         target = member_names(len(members) + 1)[-1]
     else:
-        preparation = Fault(0, "move-leader", targets=members[:1])
+        preparation = _lead_by_first(members)
         target = members[0] if role == "leader" else members[1]
     bounds = Bounds(
         read_seconds=_BASE_SECONDS,
@@ -245,10 +276,114 @@ def _unfit_member(kind: str, amount: int, rng: random.Random, members: tuple[str
         faults=(preparation, Fault(preparation.at + 1000, kind, targets=(target,), amount=amount)),
         bounds=bounds,
         seconds=15.0,
+        faulty=(target,),
         load=_STEADY_LOAD,
         # The WAL's preallocated segment makes the reserve larger than what ``full-disk`` leaves free.
         knobs={**_SMALL_BUFFERS, "wal_segment_bytes": 2 << 20},
         checks_health=role != "learner",
+    )
+
+
+def _unfit_follower(kinds: Mapping[str, int], rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """A follower has one of these kinds of fault, with its amount. It still hears from the leader."""
+    kind = rng.choice(list(kinds))
+    return _with_framework(
+        Conditions(
+            faults=(_lead_by_first(members), Fault(1000, kind, targets=members[1:2], amount=kinds[kind])),
+            bounds=Bounds(read_seconds=_BASE_SECONDS, write_seconds=_BASE_SECONDS, excused_members=1),
+            faulty=members[1:2],
+        )
+    )
+
+
+def _rollout(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The members restart with the next version of a class, while one of them is down or unfit."""
+    conditions = _unfit_follower({"kill": 0, "no-appends": 0, "slow-disk": _HUNG_DISK}, rng, members)
+    restart = Fault(conditions.faults[-1].at + 1000, "rolling-restart", amount=1)
+    # The restart of each healthy member may leave no quorum, and need an election.
+    return _after_change(conditions, restart, len(members) * _STALL_SECONDS + _FAILOVER_SECONDS, rollout=True)
+
+
+def _replacement(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """An empty node replaces a member, while another is unfit. The remaining voters must store entries."""
+    kinds = {"no-reads": 0} if len(members) < 5 else {"kill": 0, "no-appends": 0, "slow-disk": _HUNG_DISK}
+    conditions = _unfit_follower(kinds, rng, members)
+    wipe = Fault(conditions.faults[-1].at + 1000, "replace", targets=members[-1:])
+    conditions = _after_change(conditions, wipe, _ABSENT_SECONDS + _FAILOVER_SECONDS, replaced=members[-1])
+    return replace(conditions, needs_peers=True)
+
+
+def _after_change(conditions: Conditions, change: Fault, seconds: float, **checks: Any) -> Conditions:
+    """Add a change that needs up to ``seconds``. ``checks`` are fields of ``FrameworkBounds``."""
+    assert conditions.framework is not None
+    start_seconds = change.at / 1000 + seconds
+    return replace(
+        conditions,
+        faults=(*conditions.faults, change),
+        start_seconds=start_seconds,
+        seconds=start_seconds + conditions.framework.gap_seconds + 1,
+        framework=replace(conditions.framework, **checks),
+        checks_health=False,
+    )
+
+
+def _hung_voter(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """An empty node asks to replace an absent member. That returns, and is needed, because disks hang."""
+    absent = members[-1]
+    hung = members[1 : (len(members) + 1) // 2]
+    hangs_at_ms = 2000 + round(1000 * _ABSENT_SECONDS)
+    returns_at_ms = hangs_at_ms + rng.randint(3000, 5000)
+    faults = [
+        _lead_by_first(members),
+        Fault(1000, "isolate", returns_at_ms - 1000, (absent,)),
+        *(Fault(hangs_at_ms, "slow-disk", targets=(name,), amount=_HUNG_DISK) for name in hung),
+    ]
+    if len(members) % 2:  # otherwise the others are a quorum without it, and may replace it
+        faults.append(Fault(hangs_at_ms + 100, "same-name", targets=(absent,)))
+    bounds = Bounds(
+        read_seconds=_BASE_SECONDS,
+        write_seconds=_BASE_SECONDS,
+        failover_seconds=_FAILOVER_SECONDS,
+        excused_members=len(hung),
+    )
+    return Conditions(
+        faults=tuple(faults),
+        bounds=bounds,
+        start_seconds=returns_at_ms / 1000,
+        seconds=returns_at_ms / 1000 + _FAILOVER_SECONDS + 2,
+        faulty=hung,
+        checks_health=False,
+        needs_peers=True,
+    )
+
+
+def _lead_by_first(members: tuple[str, ...]) -> Fault:
+    return Fault(0, "move-leader", targets=members[:1])
+
+
+def _with_framework(conditions: Conditions) -> Conditions:
+    """Add the application, derive its bounds, and delay the faults until its nodes have their tasks."""
+    bounds = conditions.bounds
+    election_seconds = conditions.options.get("election_timeout_ms", 1000 * _ELECTION_SECONDS) / 1000
+    ttl = ceil(max(3 * election_seconds, bounds.write_seconds))
+    # The longest operation is a short job: its submission, its assignment, its command, and the event.
+    gap_seconds = PAUSE_SECONDS + 4 * bounds.write_seconds + bounds.failover_seconds
+    if conditions.faulty:
+        gap_seconds += _UNFIT_SECONDS + ttl
+    faults = tuple(replace(fault, at=fault.at + round(1000 * SETUP_SECONDS)) for fault in conditions.faults)
+    start_seconds = conditions.start_seconds + SETUP_SECONDS
+    last_change_seconds = max(start_seconds, faults[-1].at / 1000)
+    return replace(
+        conditions,
+        faults=faults,
+        start_seconds=start_seconds,
+        seconds=ceil(max(SETUP_SECONDS + conditions.seconds, last_change_seconds + gap_seconds + 1)),
+        framework=FrameworkBounds(
+            gap_seconds=gap_seconds,
+            ttl=ttl,
+            call_seconds=max(_CALL_SECONDS, bounds.write_seconds),
+            faulty=conditions.faulty,
+        ),
     )
 
 
@@ -266,7 +401,12 @@ LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
     "slow-disk": _slow_disk,
     "blocked-direction": _blocked_direction,
     "hung-backend": partial(_unfit_member, "slow-backend", 30_000),
-    "hung-wal": partial(_unfit_member, "slow-disk", 60_000),
+    "hung-wal": partial(_unfit_member, "slow-disk", _HUNG_DISK),
+    "cannot-catch-up": partial(_unfit_follower, {"no-appends": 0, "slow-apply": 12_000}),
+    "cannot-confirm-reads": partial(_unfit_follower, {"no-reads": 0}),
+    "hung-voter": _hung_voter,
+    "rollout": _rollout,
+    "replacement": _replacement,
 })  # fmt: skip
 
 
@@ -281,7 +421,13 @@ def conditions_of(name: str, seed: int, nodes: int) -> Conditions:
     if nodes < MEMBERS_MIN:
         raise ValueError(f"a lasting fault needs at least {MEMBERS_MIN} members, got {nodes}")
     conditions = LASTING_FAULTS[name](stream(seed, "lasting/conditions"), member_names(nodes))
-    faults = tuple(msgspec.structs.replace(fault, duration=_UNTIL_HEALING_MS) for fault in conditions.faults)
+    # An application cannot work in a full cluster.
+    may_add_framework = conditions.framework is None and not conditions.bounds.may_be_full
+    if may_add_framework and stream(seed, "lasting/framework").random() < _FRAMEWORK_FRACTION:
+        conditions = _with_framework(conditions)
+    faults = tuple(
+        replace(fault, duration=fault.duration or _UNTIL_HEALING_MS) for fault in conditions.faults
+    )
     # No run fills a segment of this size either, and each trial recovery reads a whole one.
     knobs = {"wal_segment_bytes": 4 << 20, **conditions.knobs}
-    return msgspec.structs.replace(conditions, faults=faults, knobs=knobs)
+    return replace(conditions, faults=faults, knobs=knobs)

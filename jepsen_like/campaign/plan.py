@@ -49,6 +49,7 @@ from ..history.format import History
 from ..workloads.accepted_errors import find_unjustified_no_space
 from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
 from ..workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS, with_full_throughput
+from ..workloads.framework_progress import framework_workload
 from ..workloads.kv import KvClient
 from ..workloads.pacing import Pacing
 from ..workloads.progress import progress_workload
@@ -283,7 +284,7 @@ def _simulate(
         seconds=plan.seconds,
         clients=plan.clients,
         schedule=plan.faults,
-        has_peers=plan.has_peers,
+        has_peers=plan.has_peers or (conditions is not None and conditions.needs_peers),
         founding_fault=plan.founding_fault,
         trace=trace,
         options=options,
@@ -475,7 +476,10 @@ def workload_for(plan: Plan) -> Clients:
         # only until the first of those starts.
         fault_starts = [fault.at / 1000 for fault in plan.schedule]
         bounded_seconds = min(plan.seconds, conditions.seconds, *fault_starts)
-        features.append(progress_workload(conditions.bounds, conditions.load, bounded_seconds))
+        period = (conditions.start_seconds, bounded_seconds)
+        features.append(progress_workload(conditions.bounds, conditions.load, *period))
+        if conditions.framework is not None:
+            features.append(framework_workload(conditions.framework, *period))
     wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
     fast_clocks = _max_clock_speedup(plan.schedule, wall_clock=wall_clock)
     return WorkloadRun(plan.seed, main, *features, fast_clocks=fast_clocks)

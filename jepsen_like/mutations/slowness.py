@@ -12,12 +12,16 @@ from typing import get_args
 from unittest.mock import patch
 
 from tercet.core.errors import Corruption
+from tercet.core.lifecycle import NodeReport
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Message, ReadState
+from tercet.net.membership.lifecycle.running import Lifecycle
 from tercet.net.peers import transport
 from tercet.net.replica.backlog import Backlog
 from tercet.net.replica.fitness import Fitness
+from tercet.net.replica.future import wait_for
 from tercet.net.replica.read_index import ReadIndexQueue
+from tercet.net.server.services.lease import LeaseService
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.defrag_turns import DefragTurns
 from tercet.net.storage.disk_space import SpaceMonitor
@@ -75,6 +79,14 @@ def _slowest_member_ms(self: Fitness, state: RaftState, own_delay_ms: int) -> in
 
 def _always_replicates(self: Fitness, state: RaftState) -> bool:
     return False
+
+
+def _always_fit(self: LeaseService) -> None:
+    pass
+
+
+async def _confirm_with_read_index(self: Lifecycle, own: NodeReport, member_id: int) -> None:
+    await wait_for(self._replica.requests.read_index)
 
 
 MUTATIONS = (
@@ -140,6 +152,22 @@ MUTATIONS = (
         "A leader whose heartbeats arrive keeps leading, although its entries do not arrive.",
         "the loss of the leader's large packets",
         partial(replaced, Fitness, "_cannot_replicate", _always_replicates),
+        world="simulated",
+    ),
+    Mutation(
+        "unfit-member-renews-leases",
+        "outside test",
+        "A member that cannot serve its clients renews their leases, so they keep their locks and tasks.",
+        "a member that cannot catch up or confirm a read, and runs tasks",
+        partial(replaced, LeaseService, "_require_fit", _always_fit),
+        world="simulated",
+    ),
+    Mutation(
+        "replacement-trusts-heartbeats",
+        "outside test",
+        "The leader replaces an absent member after a ReadIndex round, which even a hung voter confirms.",
+        "an absent member that returns, a hung disk, and an empty node",
+        partial(replaced, Lifecycle, "_confirm_quorum_without", _confirm_with_read_index),
         world="simulated",
     ),
 )

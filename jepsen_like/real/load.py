@@ -53,7 +53,9 @@ class RealClientContext:
     def running_replica(self, endpoint: str) -> None:
         """Return None: real members run in other processes."""
 
-    async def run_embedded(self, program: object, login: tuple[str, str]) -> None:
+    async def run_embedded(
+        self, program: object, login: tuple[str, str], endpoint: int | None = None, request_timeout: float = 0
+    ) -> None:
         """Raise ``ValueError``: real members run in other processes."""
         raise ValueError("an embedded client runs only in the simulator")
 

@@ -29,7 +29,7 @@ T = TypeVar("T")
 #: The size of the values that the rounds write. Members let writes of up to 1 KiB bypass their write queue.
 PROBE_BYTES: Final = 1_200
 _NAME: Final = "progress"
-_PROPERTY: Final = "progress during a fault"
+PROPERTY: Final = "progress during a fault"
 _LEASE_TTL: Final = 600  # seconds; longer than any run
 _CALL_SECONDS: Final = 600.0  # the bounds end a call earlier
 _ROUND_PAUSE_SECONDS: Final = 0.5
@@ -73,17 +73,21 @@ class BulkLoad(msgspec.Struct, frozen=True, kw_only=True):
     timeout_seconds: float = 0.5
 
 
-def progress_workload(bounds: Bounds, load: BulkLoad | None, seconds: float) -> Workload:
-    """Return a feature workload that checks ``bounds`` during the first ``seconds`` of a run."""
+def progress_workload(
+    bounds: Bounds, load: BulkLoad | None, start_seconds: float, end_seconds: float
+) -> Workload:
+    """Return a feature workload that checks ``bounds`` between these times of a run."""
 
     async def iteration(feature: FeatureClient) -> None:
         if feature.is_final:
             return
-        with feature.clock.timeout(seconds):
+        with feature.clock.timeout(end_seconds):
+            if start_seconds:
+                await feature.clock.sleep(start_seconds)
             await _ProgressCheck(feature, bounds).run(load)
         await feature.context.stop.wait()
 
-    return Workload(_NAME, partial(run_feature, _NAME, iteration, gateway=False, checks=_PROPERTY), INLINE)
+    return Workload(_NAME, partial(run_feature, _NAME, iteration, gateway=False, checks=PROPERTY), INLINE)
 
 
 class _ProgressCheck:

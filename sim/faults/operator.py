@@ -13,12 +13,17 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
+import trio
+
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import ROLE_EXISTS, USER_EXISTS, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.auth_pb2 import Permission
 from tercet.core.wire.services import METHODS
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.common.address import read_url
+from tercet.net.common.tasks import in_background
+from tercet.net.embed import embedded
 from tercet.net.world import World
 
 from ..cluster import Cluster
@@ -43,6 +48,7 @@ _REJECTIONS_MAX: Final = 5  # before a job gives up a membership change
 _REQUEST_SECONDS: Final = 2.0
 _LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that it has read
 _STOP_SECONDS: Final = 2.0  # time for a removed member to exit by itself
+_JOIN_SECONDS_MAX: Final = 3600.0  # longer than any run
 _START_POLLS: Final = 10  # polls of a restarted member before moving on to the next
 #: Configurations for rolling restarts, which must interoperate with the old one.
 CONFIGURATIONS: Final[tuple[Mapping[str, Any], ...]] = (
@@ -315,6 +321,19 @@ class Operator(Generic[HostsT, ClusterT]):
         added = False
         while not added:
             added = await self._add_member(client, self._new_name(), learner=False)
+
+    async def run_second_node(self: SimOperator, client: RpcClient, task: Task) -> None:
+        """Let an empty node on this host ask to replace the target, until the fault ends."""
+        peers = {name: read_url(self.cluster.peer_url(name)).authority for name in self.cluster.peers}
+        peers[task.target] = client.world.name
+
+        async def run_node() -> None:
+            async with embedded.member(task.target, peers=peers, timeout=_JOIN_SECONDS_MAX):
+                await trio.sleep_forever()
+
+        async with in_background(run_node):
+            while not task.ending:
+                await client.world.clock.sleep(_POLL_SECONDS)
 
     async def restart(self, client: RpcClient, task: Task) -> None:
         """Perform a rolling restart with new flags and peer URLs, waiting for each member to serve."""

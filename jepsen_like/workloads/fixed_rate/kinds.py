@@ -128,19 +128,19 @@ class Service:
         await self._db.call(Orders.count, self.key(number), serializable=number % 2 == 0)
 
     async def emit_event(self, number: int) -> None:
-        async with self._until_delivered(number) as order:
+        async with self.until_delivered(number) as order:
             await self._db.call(Orders.ship, order)
 
     async def set_timer(self, number: int) -> None:
-        async with self._until_delivered(number) as order:
+        async with self.until_delivered(number) as order:
             await self._db.call(Orders.ship_later, order)
 
     async def add_job(self, number: int) -> None:
-        async with self._until_delivered(number) as job:
+        async with self.until_delivered(number) as job:
             await self._queue.put(job)
 
     @asynccontextmanager
-    async def _until_delivered(self, number: int) -> AsyncIterator[str]:
+    async def until_delivered(self, number: int) -> AsyncIterator[str]:
         """Yield a value for the body to send, and then wait until a consumer has received it."""
         value = self.key(number)
         self._deliveries[value] = trio.Event()

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.jepsen_like.campaign.constraints import parse_constraints
-from tercet.jepsen_like.campaign.lasting import LASTING_FAULTS
+from tercet.jepsen_like.campaign.lasting import LASTING_FAULTS, conditions_of
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.campaign.progress import describe_size
@@ -16,6 +16,7 @@ from tercet.jepsen_like.campaign_command import campaign
 from tercet.sim.faults.catalog import Fault
 
 PROGRESS = "progress during a fault"
+FRAMEWORK_CALLS = "command query event timer lock job lock-step election-step spread-step job-step"
 
 
 def lasting_plan(name: str, mutation: str = "", seed: int = 1) -> Plan:
@@ -37,6 +38,29 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     assert describe_size(outcome).endswith("founded under kill")
     completed = {operation.f for operation in record.history.operations if operation.outcome == "ok"}
     assert completed >= {"progress.get", "progress.put", "progress.renew", "progress.event"}
+    if conditions.framework is not None:
+        assert completed >= {f"framework.{kind}" for kind in FRAMEWORK_CALLS.split()}
+    if name in ("rollout", "replacement"):
+        assert f"framework.{name}" in completed
+
+
+def test_every_fault_that_leaves_space_runs_the_framework_with_some_seeds() -> None:
+    for name in LASTING_FAULTS:
+        has_framework = any(conditions_of(name, seed, 3).framework for seed in range(1, 11))
+        assert has_framework == (name != "small-disk")
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("mutation", "name", "violated"),
+    [
+        ("unfit-member-renews-leases", "cannot-confirm-reads", PROGRESS),
+        ("replacement-trusts-heartbeats", "hung-voter", "no voter is evicted"),
+    ],
+)
+def test_sign_of_life_is_not_taken_for_the_ability_to_work(mutation: str, name: str, violated: str) -> None:
+    outcome, _ = run_plan(lasting_plan(name, mutation))
+    assert [violation.property for violation in outcome.violations[:1]] == [violated]
 
 
 @pytest.mark.nightly

@@ -35,7 +35,7 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     return result
 
 
-JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave", "bad-row", "faulty-check"}  # which need peers
+JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave", "bad-row", "faulty-check", "same-name"}  # which need peers
 #: The tests below also run these jobs.
 JOBS_WITH_OWN_TESTS = {"auth", "compact", "grow", "move-leader", "replace"}
 
@@ -207,6 +207,7 @@ def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.Monk
         ("misread", ("n2",), ["REMOVE", "ADD"]),
         ("bad-row", ("n2",), ["REMOVE", "ADD"]),
         ("faulty-check", (), []),
+        ("same-name", ("n2",), []),
     ],
 )
 def test_members_with_peers_make_the_change_by_themselves(

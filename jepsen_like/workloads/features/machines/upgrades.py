@@ -71,7 +71,7 @@ class TallyNext(StateMachine, name="tally", version=2):
         return [self.old, self.new, self.kept]
 
 
-_NOT_UPGRADED: Final = -1  # the count at the upgrade that ``counted`` returns while there has been none
+NOT_UPGRADED: Final = -1  # the count at the upgrade that ``counted`` returns while there has been none
 
 
 class _ReceivedResults(msgspec.Struct):
@@ -159,7 +159,7 @@ def _check_versions_do_not_overlap(
     feature: FeatureClient, count_v1: int, count_v2: int, count_v1_at_upgrade: int
 ) -> None:
     """Check that version 1 has counted no call after the upgrade, and version 2 none before it."""
-    has_upgraded = count_v1_at_upgrade != _NOT_UPGRADED
+    has_upgraded = count_v1_at_upgrade != NOT_UPGRADED
     text = f"version 1 counted {count_v1} calls, but its count was {count_v1_at_upgrade} at the upgrade"
     feature.check(not has_upgraded or count_v1 == count_v1_at_upgrade, text)
 
