@@ -2,9 +2,9 @@ title:
   en: Bugs that shipped
   zh: 已发布版本中的缺陷
 about:
-  en: Three published Raft libraries served stale reads, in four ways. Each run repeats one of them on Tercet's core, first without a rule and then with it.
-  zh: 三个已发布的 Raft 库以四种方式返回过过期数据。本课在 Tercet 的核心上逐一重现：先禁用一条规则，再启用它。
-source: "hashicorp/raft 1.8.0; MicroRaft 0.9; etcd's raft 3.7.0; thesis 4.2, 6.2, 6.4"
+  en: Five published Raft libraries served stale reads, in six ways. Each run repeats one of them on Tercet's core, first without a rule and then with it.
+  zh: 五个已发布的 Raft 库以六种方式返回过过期数据。本课在 Tercet 的核心上逐一重现：先禁用一条规则，再启用它。
+source: "hashicorp/raft 1.8.0; MicroRaft 0.9; etcd's raft 3.7.0; Apache Ratis 3.3.0; SOFAJRaft 1.4.1; Raft 6; thesis 4.2, 6.2, 6.4"
 stages:
   - chapter: {en: "1. hashicorp/raft: learners and reads", zh: "1. hashicorp/raft：学习者与读请求"}
     do:
@@ -228,13 +228,113 @@ stages:
       en: A partition isolates n1. n2 again elects itself and commits x=2. n1 knows no leader, and drops the read.
       zh: 网络分区隔离了 n1。n2 再次选自己为领导者并提交了 x=2。n1 不知道谁是领导者，丢弃了读请求。
     expect: ["1: follower leader=0", "2: leader term=2 commit=5", "rejected: read/no-leader"]
+
+  - chapter: {en: "5. Apache Ratis: an old confirmation", zh: "5. Apache Ratis：旧的确认"}
+    do:
+      - &start_with_three_voters cluster 1 2 3 check_quorum=no
+      - *elect
+      - &confirmed_read |
+        quietly read 1 5
+        quietly settle
+    caption:
+      en: With the option LINEARIZABLE, a leader in Apache Ratis 3.3.0 reuses its last confirmation while its commit index is unchanged. Here, n1 has committed x=1, and a majority has just confirmed a read.
+      zh: 使用 LINEARIZABLE 选项时，Apache Ratis 3.3.0 中的领导者只要提交索引不变，就会沿用上一次的确认。这里 n1 已提交 x=1，多数派刚刚确认了一个读请求。
+    expect: "1: leader commit=2"
+  - do: [*isolate, &campaign_2 quietly campaign 2, *write_at_2]
+    caption:
+      en: A partition isolates n1. n2 is elected and commits x=2. The commitIndex of n1 is still 2.
+      zh: 网络分区隔离了 n1。n2 当选并提交了 x=2。n1 的 commitIndex 仍是 2。
+    expect: ["1: leader term=1 commit=2", "2: leader term=2 commit=4"]
+  - question:
+      en: A client reads x from n1, which reuses its last confirmation. What does the client get?
+      zh: 客户端从 n1 读取 x，n1 沿用上一次的确认。客户端会得到什么？
+    correct: *old_value
+    incorrect:
+      - *new_value
+      - {en: "No response, because n1 reaches no other voter", zh: 没有响应，因为 n1 联系不上其他投票成员}
+    explanation:
+      en: An isolated leader learns of no further commit. Its commitIndex therefore stays the same, whatever the others do.
+      zh: 被隔离的领导者无从得知新的提交。因此无论其他成员做什么，它的 commitIndex 都不变。
+    do: [quietly without ReadIndex quorum check, read 1 6]
+    caption:
+      en: With a rule disabled, n1 also requests no new confirmation. It returns the stale value x=1.
+      zh: 禁用一条规则后，n1 同样不再请求新的确认。它返回过期的值 x=1。
+    expect: ["broken: read linearizability: member", "1: sent=0"]
+    because: ReadIndex quorum check
+  - chapter: {en: "5. With the rule", zh: "5. 启用规则"}
+    do: [*start_with_three_voters, *elect, *confirmed_read, *isolate, *campaign_2, *write_at_2, read 1 6]
+    caption:
+      en: In the same run with the rule, n1 sends new heartbeats. Only responses to those can confirm the read, so it waits.
+      zh: 同样的运行，但启用了规则。n1 发送新的心跳。只有对这些心跳的响应才能确认读请求，所以它继续等待。
+    expect: ["1: leader term=1 sent=2", "2: leader term=2 commit=4"]
+    because: ReadIndex quorum check
+
+  - chapter: {en: "6. SOFAJRaft: a membership change", zh: "6. SOFAJRaft：成员变更"}
+    do:
+      - &start_with_two_learners cluster 1 2 3 learners=4,5 check_quorum=no
+      - *elect
+      - &replace_voters |
+        quietly change 1 explicit +4 +5 -2 -3
+        quietly deliver 1->2
+        quietly deliver 2->1
+        quietly cut 1 4 5 | 2 3
+        quietly settle
+    caption:
+      en: In SOFAJRaft 1.4.1, only the new voters confirm a read during a membership change. Here, n1 has committed x=1, and a joint configuration in which n4 and n5 replace n2 and n3. A partition has cut off n2 and n3 before they learned of that commit.
+      zh: 在 SOFAJRaft 1.4.1 中，成员变更期间只由新的投票成员确认读请求。这里 n1 已提交 x=1 和一个联合配置，其中 n4 和 n5 取代 n2 和 n3。n2 和 n3 还没得知这次提交，就被网络分区隔开了。
+    expect: ["1: leader commit=3", "2: last=3 commit=2"]
+  - do: [&hold_2 quietly apply hold 2, *campaign_2, *write_at_2, &release_2 quietly apply release 2]
+    caption:
+      en: n2 and n3 are a majority of the old voters. They elect n2, which commits x=2 before it applies the change.
+      zh: n2 和 n3 是旧投票成员的多数派。它们选出 n2，n2 在应用这次变更之前提交了 x=2。
+    expect: ["1: leader term=1 commit=3", "2: leader term=2 commit=5"]
+    difference:
+      en: n2 stores the joint configuration, so in the paper it would already use it. In Tercet, as in etcd, a configuration takes effect only when its entry is applied.
+      zh: n2 已保存联合配置，按照论文它此时就会使用该配置。Tercet 和 etcd 一样，配置在其条目被应用时才生效。
+  - question:
+      en: A client reads x from n1. The new voters n1, n4 and n5 confirm the read, and n1 accepts that. What does the client get?
+      zh: 客户端从 n1 读取 x。新的投票成员 n1、n4、n5 确认了读请求，n1 接受了这些确认。客户端会得到什么？
+    correct: *old_value
+    incorrect:
+      - *new_value
+      - {en: "No response, because n1 reaches no other old voter", zh: 没有响应，因为 n1 联系不上其他旧投票成员}
+    explanation:
+      en: A majority of the new voters need not overlap with a majority of the old ones, which can still elect a leader.
+      zh: 新投票成员的多数派不一定与旧投票成员的多数派有交集，而后者仍然能选出领导者。
+    do:
+      - quietly without joint quorum
+      - &read_with_new_voters |
+        quietly read 1 7
+        deliver 1->4
+        deliver 1->5
+        deliver 4->1
+        deliver 5->1
+    caption:
+      en: With a rule disabled, any three of the five members are a quorum, so the new voters suffice here too. n1 returns the stale value x=1.
+      zh: 禁用一条规则后，五个成员中的任意三个都构成多数派，所以这里同样只需要新的投票成员。n1 返回过期的值 x=1。
+    expect: "broken: read linearizability: member"
+    because: joint quorum
+  - chapter: {en: "6. With the rule", zh: "6. 启用规则"}
+    quiet: true
+    do: [*start_with_two_learners, *elect, *replace_voters, *hold_2, *campaign_2, *write_at_2, *release_2]
+    caption:
+      en: Here is the same run just before the read. This time, n1 needs a majority of the old voters too.
+      zh: 这是同样的运行，停在读请求之前。这次 n1 还需要旧投票成员的多数派。
+    expect: ["1: leader term=1 commit=3", "2: leader term=2 commit=5"]
+  - do: *read_with_new_voters
+    caption:
+      en: n4 and n5 respond again, but n1 still needs n2 or n3. The read waits, so the client gets no stale value.
+      zh: n4 和 n5 再次响应，但 n1 仍需要 n2 或 n3 的确认。读请求继续等待，所以客户端不会得到过期的值。
+    because: joint quorum
 exercises:
-  - en: In all four runs, n1 served a read after another leader had committed a write. For each, which members would have had to confirm that read?
-    zh: 在四次运行中，n1 都在另一个领导者提交写入之后处理了读请求。每一次本应由哪些成员来确认这个读请求？
+  - en: In all six runs, n1 served a read after another leader had committed a write. For each, which members would have had to confirm that read?
+    zh: 在六次运行中，n1 都在另一个领导者提交写入之后处理了读请求。每一次本应由哪些成员来确认这个读请求？
   - en: In run 3, how does the time between the last quorum check and the partition affect the risk of a stale read?
     zh: 在第 3 次运行中，上一次多数派检查与分区之间的间隔如何影响过期读的风险？
   - en: Design a test that fails if a learner's response confirms a read. Why does a test without a partition miss that bug?
     zh: 设计一个测试，使它在学习者的响应确认了读请求时失败。为什么没有分区的测试发现不了这个缺陷？
+  - en: In raft-rs 0.7.0, responses are matched by the caller's context, so a slow response to a first try confirms its retry, and all reads before it. Construct a stale read from that. Why do numbered rounds prevent it?
+    zh: 在 raft-rs 0.7.0 中，响应按调用者的上下文来匹配，因此对第一次尝试的迟到响应会确认它的重试，以及排在重试之前的所有读请求。请据此构造一次过期读。为什么给每一轮编号就能避免它？
 notes:
   en: Teach lessons 9, 10, 12 and 14 first. The runs show Tercet's core with a rule disabled, not the libraries' code. The statements about a library apply to the named version.
   zh: 请先讲第 9、10、12 和 14 课。这些运行展示的是禁用了一条规则的 Tercet 核心，而不是这些库的代码。关于各个库的陈述只适用于所列的版本。
