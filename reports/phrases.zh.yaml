@@ -441,6 +441,7 @@
 "show all details": "显示全部细节"
 "waiting": "等待中"
 "done": "已完成"
+"stale": "已过期"
 "no response": "没有响应"
 "copy": "副本"
 "stored": "已保存"

@@ -228,11 +228,15 @@ def missing_entry(leader: RaftState, states: Mapping[int, RaftState], committed:
 
 
 class ClientRequest(NamedTuple):
-    """A client's request to a member. It has "failed" if the member has rejected it or has crashed."""
+    """A client's request to a member.
+
+    It has "failed" if the member has rejected it or has crashed. A read is "stale" instead of "ok" if its
+    read index lacks an entry that was committed before the read began.
+    """
 
     member: int
     label: str
-    status: Literal["waiting", "ok", "failed"]
+    status: Literal["waiting", "ok", "stale", "failed"]
 
 
 class _Response(NamedTuple):
@@ -257,6 +261,7 @@ class ClientResponses:
         self._responses: dict[int, list[_Response]] = {}  # by member
         self.newest: ClientRequest | None = None
         self._newest_request: bytes | int = b""  # as in ``_Response``
+        self._committed_before_newest = 0  # the highest commitIndex of any member when it began
 
     def forget(self, member: int) -> None:
         """Forget the requests at a member that has crashed."""
@@ -265,19 +270,27 @@ class ClientResponses:
         self._responses.pop(member, None)
         self._origins = {entry: origin for entry, origin in self._origins.items() if origin != member}
 
-    def after(self, step: Step, applied: int) -> list[Phrase]:
-        """Return the responses of a step, after which its member has applied the log up to ``applied``."""
-        self._track_newest(step)
+    def after(self, step: Step, applied: int, committed: int) -> list[Phrase]:
+        """Return the responses of a step.
+
+        Args:
+            applied: The index up to which its member has applied the log after the step.
+            committed: The highest commitIndex that any member has had so far.
+        """
+        self._track_newest(step, committed)
         self._track_proposals(step)
         self._queue_responses(step)
         waiting = self._responses[step.node]
         self._responses[step.node] = [response for response in waiting if response.after_index > applied]
         due = [response for response in waiting if response.after_index <= applied]
-        if any(response.request == self._newest_request for response in due):
-            self._end_newest(step.node, "ok")
+        for response in due:
+            if response.request == self._newest_request:
+                is_read = isinstance(response.request, int)
+                is_stale = is_read and response.after_index < self._committed_before_newest
+                self._end_newest(step.node, "stale" if is_stale else "ok")
         return [response.text for response in due]
 
-    def _track_newest(self, step: Step) -> None:
+    def _track_newest(self, step: Step, committed: int) -> None:
         """Replace ``newest`` if the step receives a client's request."""
         match step.event:
             case Propose(entries=(*_, data)):
@@ -289,8 +302,9 @@ class ClientResponses:
             case _:
                 return
         self.newest = ClientRequest(step.node, label, "failed" if step.effects.rejections else "waiting")
+        self._committed_before_newest = committed
 
-    def _end_newest(self, member: int, status: Literal["ok", "failed"]) -> None:
+    def _end_newest(self, member: int, status: Literal["ok", "stale", "failed"]) -> None:
         if self.newest is not None and (self.newest.member, self.newest.status) == (member, "waiting"):
             self.newest = self.newest._replace(status=status)
 

@@ -636,7 +636,7 @@ class _ViewBuilder:
         if after is not None:
             self._track_stalled_disk(node, after, step.change)
             notable = self._notable_details(record, before, after, step.change)
-            responses = self.responses.after(record, node.last_facts["applied"])
+            responses = self.responses.after(record, node.last_facts["applied"], self.highest_commit_index)
             # Before the branch, a lesson describes the responses in its own words.
             if position > self.last_shared_position:
                 notable += responses

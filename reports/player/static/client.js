@@ -4,6 +4,7 @@ import { element, setAttributes } from "./dom.js";
 import { clamp, coordinates, direction, pointBetween, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 import { ARROWHEAD } from "./messages.js";
+import { hasResponse } from "./timeline.js";
 
 /** In pixels. */
 const ARROW_LENGTH = 60;
@@ -12,6 +13,9 @@ const MARGIN = 4;
 function statusText(status) {
   if (status === "waiting") {
     return translate("waiting");
+  }
+  if (status === "stale") {
+    return translate("stale");
   }
   return status === "ok" ? translate("done") : translate("no response");
 }
@@ -39,7 +43,7 @@ function drawArrow(group, box, place, extent, status) {
   };
   const length = Math.hypot(place.x - atClient.x, place.y - atClient.y);
   const atMember = pointBetween(place, atClient, extent / length);
-  const [from, to] = status === "ok" ? [atMember, atClient] : [atClient, atMember];
+  const [from, to] = hasResponse(status) ? [atMember, atClient] : [atClient, atMember];
   const tip = pointBetween(to, from, 12 / (length - extent));
   element(group, "path", { d: `M${coordinates(from)}L${coordinates(tip)}` });
   const transform = `translate(${coordinates(tip)}) rotate(${direction(from, to)})`;
@@ -65,7 +69,7 @@ export function drawClient(group, [member, request, status = "idle"], layout) {
   lines.forEach((line, row) => {
     element(group, "text", { x: box.x + width / 2, y: box.y + (1.4 + 1.3 * row) * fontSize }, line);
   });
-  if (status === "waiting" || status === "ok") {
+  if (status === "waiting" || hasResponse(status)) {
     drawArrow(group, box, place, layout.extent, status);
   }
   return [box];

@@ -87,6 +87,11 @@ function endOf(flight) {
   return flight.arrived >= 0 ? flight.arrived : flight.lost;
 }
 
+/** Return whether the member has responded to a client's request with this status. */
+export function hasResponse(status) {
+  return status === "ok" || status === "stale";
+}
+
 export class Timeline {
   /** @param {View} view */
   constructor(view) {
@@ -184,7 +189,7 @@ export class Timeline {
     const [member, , status] = client;
     // Otherwise, a member that has crashed since its response would seem to be responding.
     const hasCrashed = this.steps.slice(change + 1, step + 1).some(({ downs }) => downs?.includes(member));
-    return status === "ok" && hasCrashed ? [] : client;
+    return hasResponse(status) && hasCrashed ? [] : client;
   }
 
   /** Return the names of the rules that are disabled after a step. */

@@ -80,6 +80,22 @@ def test_menus_offer_every_event_of_the_engine(page: Browser) -> None:
     assert {kind.__name__ for kind in set(get_args(Event)) - set(map(type, events))} <= {"SnapshotInstalled"}
 
 
+@pytest.mark.parametrize(("name", "status", "color"), [("n1", "stale", "bad"), ("n2", "done", "good")])
+def test_client_of_a_stale_read_is_drawn_as_wrong(page: Browser, name: str, status: str, color: str) -> None:
+    trace = played(f"{ELECTED}, cut 1, campaign 2, settle, propose 2 a, settle")
+    with showing(page, play_of(trace), trace):
+        branch = f"{len(trace.records) - 1}:without ReadIndex quorum check,read {name} 7"
+        page.evaluate(f"tercet.go('#1?{branch}')")
+        page.wait("document.querySelectorAll('.board').length === 2")
+        page.press("End")
+        box = "[...document.querySelectorAll('.client-box')].at(-1)"
+        assert page.evaluate(f"{box}.textContent") == f"clientread{status}"
+        assert page.evaluate(f"{box}.querySelectorAll('path').length") == 2  # the arrow of the response
+        drawn = page.evaluate(f"getComputedStyle({box}).color")
+        page.evaluate(f"{box}.style.color = 'var(--{color})'")
+        assert drawn == page.evaluate(f"getComputedStyle({box}).color")
+
+
 def test_violation_stays_marked_until_the_branch_is_left(page: Browser) -> None:
     trace = played(f"{ELECTED}, cut 1, campaign 2, settle, propose 2 a, settle")
     marks = (

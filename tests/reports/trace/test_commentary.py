@@ -158,11 +158,23 @@ def test_continue_ends_if_only_heartbeats_are_ever_lost() -> None:
     assert {step.kind for step in shown_steps(f"{ELECTED}, crash 3", "go 20")} == {"lost", "receive"}
 
 
+#: n1 has missed a write, and confirms reads alone.
+DEPOSED = "without ReadIndex quorum check, cut 1, campaign 2, settle, propose 2 a, settle"
+
+
 @pytest.mark.parametrize(
     ("commands", "requests"),
     [
         ("propose 2 a, settle, crash 2", ["n2 a waiting", "n2 a ok"]),
         ("read 1 7, settle", ["n1 read waiting", "n1 read ok"]),
+        (f"{DEPOSED}, read 1 7", ["n2 a waiting", "n2 a ok", "n1 read stale"]),
+        # The checker of safety reports only the first violation.
+        (f"{DEPOSED}, read 1 7, read 1 8", ["n2 a waiting", "n2 a ok", "n1 read stale", "n1 read stale"]),
+        # The write commits after the read has begun, so the read may miss it.
+        (
+            "propose 1 a, read 1 7, settle",
+            ["n1 a waiting", "n1 read waiting", "n1 read ok"],
+        ),
         ("propose 1 a, crash 2, restart 1, go 60", ["n1 a waiting", "n1 a failed"]),
         ("propose 1 a, propose 1 b, deliver 1->2, deliver 2->1", ["n1 a waiting", "n1 b waiting"]),
         ("restart 2, propose 2 a", ["n2 a failed"]),
