@@ -63,17 +63,28 @@ def _read(files: tuple[Path, ...]) -> Trace:
 @_files
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
-    """Replay a trace through the core and compare every effect and digest."""
+    """Replay a trace through the core and compare every effect and digest.
+
+    Exit codes: 0 if the trace is complete and every step matches (valid), 1 if a step differs (invalid),
+    and 2 if the trace is incomplete, empty or unreadable (unknown). A trace is incomplete if it lacks the
+    file, the beginning or later steps of a member. A last record that a kill has truncated does not count.
+    """
     merged = _read(files)
     result = verify(merged.records, truncated=merged.truncated)
     click.echo(json.dumps(_as_dict(merged, result)) if as_json else _as_text(merged, result))
-    sys.exit(_EXIT_CODES[result.verdict])
+    sys.exit(_EXIT_CODES[_verdict(merged, result)])
+
+
+def _verdict(merged: Trace, result: Verification) -> str:
+    """Return the verdict of the replay, but "unknown" instead of "valid" if it could not check all steps."""
+    is_incomplete = bool(result.skipped or omissions(merged))
+    return "unknown" if result.verdict == "valid" and is_incomplete else result.verdict
 
 
 def _as_dict(merged: Trace, result: Verification) -> dict[str, object]:
     """Return the output of ``verify --json``, with nodes by name."""
     return {
-        "verdict": result.verdict,
+        "verdict": _verdict(merged, result),
         "records": len(merged.records),
         "steps": result.steps,
         "skipped": result.skipped,
@@ -99,7 +110,7 @@ def _as_text(merged: Trace, result: Verification) -> str:
     """Return the verdict, any missing, skipped or truncated records, and one line for each mismatch."""
     names = ", ".join(sorted(merged.name_of(node) for node in result.nodes))
     lines = [
-        f"{result.verdict}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
+        f"{_verdict(merged, result)}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
         f"{result.steps} steps replayed with identical effects and digests"
     ]
     incomplete = {*merged.missing_beginnings(), *merged.members_with_gaps()}

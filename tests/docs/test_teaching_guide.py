@@ -67,5 +67,6 @@ def test_commands_and_player_name_a_member_whose_file_is_missing(files: list[Pat
     assert CliRunner().invoke(commands.trace, ["show", *names]).stderr == f"warning: {omission}\n"
     verified = CliRunner().invoke(commands.trace, ["verify", "--json", *names])
     assert json.loads(verified.stdout)["missing_beginnings"] == ["n3"]
+    assert verified.exit_code == 2
     assert "\nincomplete: steps of n3 " in CliRunner().invoke(commands.trace, ["verify", *names]).stdout
     assert render_phrase(dict(view_of(merged(files[:2])).facts)["incomplete"]) == omission

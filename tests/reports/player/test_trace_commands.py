@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from tercet.core.trace import Step, Trace, TraceEncoder
+from tercet.core.trace import Start, Step, Trace, TraceEncoder, write_trace
 from tercet.reports.player import commands
 
 
@@ -62,6 +62,28 @@ def test_verify_reports_position_of_mismatch(file: Path, trace: Trace) -> None:
 def test_verify_returns_unknown_for_trace_without_steps(file: Path, trace: Trace) -> None:
     file.write_bytes(TraceEncoder().begin(trace.header))
     assert run("verify", file).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("world", "omitted"),
+    [("real", (Start, Step)), ("real", (Start,)), ("simulated", (Start,))],
+    ids=["file of a member", "start of a real member", "start of a simulated member"],
+)
+def test_verify_returns_unknown_for_incomplete_trace_unless_a_step_differs(
+    file: Path, trace: Trace, world: str, omitted: tuple[type, ...]
+) -> None:
+    records = [record for record in trace.records if not (record.node == 3 and isinstance(record, omitted))]
+    incomplete = Trace(replace(trace.header, world=world), tuple(records), truncated=False)
+    file.write_bytes(write_trace(incomplete))
+    result = run("verify", file)
+    assert result.exit_code == 2
+    assert result.stdout.startswith("unknown: ")
+    assert json.loads(run("verify", "--json", file).stdout)["verdict"] == "unknown"
+
+    step = next(record for record in records if isinstance(record, Step) and record.node == 1)
+    records[records.index(step)] = replace(step, digest=bytes(16))
+    file.write_bytes(write_trace(replace(incomplete, records=tuple(records))))
+    assert run("verify", file).exit_code == 1
 
 
 def test_unreadable_file_gives_one_line_error(tmp_path: Path) -> None:
