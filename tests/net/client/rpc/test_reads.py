@@ -13,6 +13,7 @@ import trio
 import tercet
 from tercet.core.rpc_errors import PERMISSION_DENIED, TIMEOUT
 from tercet.core.wire.proto.machines_pb2 import CallManyRequest
+from tercet.core.wire.proto.rpc_pb2 import TxnRequest
 from tercet.jepsen_like.workloads.features.base import OpenClient
 from tercet.net.client.rpc.reads import BATCH_READS_MAX
 from tercet.net.statemachine.classes.definition import definition_of
@@ -82,6 +83,15 @@ async def test_concurrent_reads_share_bounded_requests_without_log_entries(proxy
     assert proxy.hosts(method) == "aa"
     assert proxy.hosts("Call") + proxy.hosts("Range") == "a"
     assert (await proxy.direct.status()).raft_index == before.raft_index
+    assert client.statistics() == ((2, 0, 0, 0) if method == "Txn" else (0, 2, 0, 0))
+
+
+@with_shelf
+async def test_gets_of_a_batch_are_linearizable(proxy: Proxy) -> None:
+    async with proxy.client() as client:
+        await gather(OpenClient(client).get, "abcd")
+    [batch] = [TxnRequest.FromString(request.messages[0]) for request in proxy.requests["Txn"]]
+    assert [get.request_range.serializable for get in batch.success] == [False] * 3
 
 
 @pytest.mark.parametrize("serializable", [False, True])
