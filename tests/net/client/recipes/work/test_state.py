@@ -115,6 +115,19 @@ def test_response_that_predates_a_report_starts_no_second_task() -> None:
     assert not state.unfetched and state.begin_poll() == ([], [])
 
 
+def test_attempt_that_a_restore_brings_back_runs_again() -> None:
+    state = running(1)
+    state.on_task_ended(Report(1, Ending.FINISHED))
+    state.on_reported(*state.next_report(now=0))
+    state.abandon_attempts()  # the restore has removed the worker, and its tokens repeat
+    state.begin_poll()
+    state.begin_lease(now=0)
+    state.on_polled([1], [], 2, now=0)
+    assert state.unfetched == [1]
+    state.on_fetched("", {1: "job"}, {})
+    assert state.take_startable() == {1: "job"}
+
+
 def test_undecodable_job_fails_only_after_a_strict_fetch() -> None:
     state = running()
     state.on_polled([1, 2], [], 2, now=0)
