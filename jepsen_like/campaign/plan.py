@@ -196,6 +196,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     unknown_operations: int
     outcomes: dict[str, Outcomes] = {}  # by kind of operation
     features: tuple[str, ...] = ()  # the feature workloads that have completed an iteration
+    client_statistics: dict[str, int] = {}  # the batches and hedges of the main workload's public clients
     violations: list[Violation] = []  # the first one determines the headline
     plan: Plan
     version: str = ""  # the version that real members report
@@ -381,6 +382,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         unknown_operations=sum(call.outcome == "info" and not call.is_note for call in history.operations),
         outcomes=count_outcomes(history.operations),
         features=tuple(sorted(workload.recorder.completed_features)),
+        client_statistics=dict(workload.recorder.client_statistics),
         violations=violations,
         plan=plan,
     )

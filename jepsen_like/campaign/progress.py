@@ -172,7 +172,7 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
 
 
 def summary_lines(summary: Summary) -> list[str]:
-    """Return the summary of a campaign in 4 to 7 lines."""
+    """Return the summary of a campaign in 4 to 8 lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
     features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
     verdicts = f"{summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
@@ -184,6 +184,9 @@ def summary_lines(summary: Summary) -> list[str]:
         runs += f", {summary.mismatches} digest mismatches"
         operations += f", {summary.virtual_seconds:.0f} virtual s in {summary.cpu_seconds:.0f} CPU s"
     lines = [runs, operations, f"faults fired: {fired or 'none'}", f"runs per feature: {features or 'none'}"]
+    if summary.client_statistics:
+        counts = (f"{name.replace('_', ' ')} {count}" for name, count in summary.client_statistics.items())
+        lines.append(f"shared clients: {', '.join(counts)}")
     if summary.failing:
         lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
     if summary.missing:

@@ -76,6 +76,7 @@ class Summary(msgspec.Struct, kw_only=True):
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
     features: dict[str, int] = msgspec.field(default_factory=dict)  # runs with a complete iteration
+    client_statistics: dict[str, int] = msgspec.field(default_factory=dict)  # see ``RunResult``
     #: (runs, total hits) for each coverage mark that was hit (``sim.recording.coverage_marks``).
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
@@ -100,6 +101,8 @@ class Summary(msgspec.Struct, kw_only=True):
             self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
         for name in outcome.plan.features:
             self.features[name] = self.features.get(name, 0) + outcome.features.count(name)
+        for name, count in outcome.client_statistics.items():
+            self.client_statistics[name] = self.client_statistics.get(name, 0) + count
         for name, count in outcome.points.items():
             runs, times = self.reached.get(name, (0, 0))
             self.reached[name] = (runs + 1, times + count)

@@ -20,8 +20,8 @@ from tercet.sim.common.violation import Checker, Violation
 
 from ..history.format import History, Operation
 
-#: The operations of the etcd model that need a round, unless they are marked as serializable.
-_ETCD_OPERATIONS: Final = ("get", "keepalive")
+#: By model, the operations that need a round, unless they are marked as serializable.
+_OPERATIONS: Final = {"etcd": ("get", "keepalive"), "cas-register": ("read",)}
 
 
 def find_unconfirmed_response(
@@ -33,7 +33,7 @@ def find_unconfirmed_response(
         rounds: For each ReadIndex round, the times in ns at which it was requested and confirmed.
         calls: The operations of feature workloads that need a round, such as "leases.renew".
     """
-    needing_round = {*calls, *(_ETCD_OPERATIONS if history.header.model == "etcd" else ())}
+    needing_round = {*calls, *_OPERATIONS.get(history.header.model, ())}
     ordered = sorted(rounds)
     # At index k: the earliest confirmation of round k or a later one.
     earliest_confirmation = list(accumulate((confirmed for _, confirmed in reversed(ordered)), min))

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from tercet.core.wire.services import PARTIAL_RESULTS
 from tercet.net.client.observe import Observer
 from tercet.net.client.rpc import Compare, RpcClient
 from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.reads import QueryKind
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
@@ -16,6 +18,7 @@ from tercet.net.client.transaction import Transaction
 from .mutation import Mutation, replaced
 
 _call = RpcClient.call
+_send_queries = QueryKind.send
 _unchanged = Transaction._unchanged
 
 
@@ -38,6 +41,31 @@ def _retry_non_idempotent() -> AbstractContextManager[None]:
 
 def _rejected_retry_is_definite() -> AbstractContextManager[None]:
     return replaced(RetryState, "check_definite", lambda *_: None)
+
+
+async def _call_with_serializable_gets(
+    self: RpcClient, path: str, request: Any, *arguments: Any, **options: Any
+) -> Any:
+    # Only a batch of gets requests partial results.
+    if PARTIAL_RESULTS in dict(options.get("metadata", ())):
+        for operation in request.success:
+            operation.request_range.serializable = True
+    return await _call(self, path, request, *arguments, **options)
+
+
+def _batched_gets_serializable() -> AbstractContextManager[None]:
+    return replaced(RpcClient, "call", _call_with_serializable_gets)
+
+
+async def _send_serializable_batch(
+    self: QueryKind, client: RpcClient, items: list[str], timeout: float
+) -> Any:
+    kind = self._replace(serializable=True) if len(items) > 1 else self
+    return await _send_queries(kind, client, items, timeout)
+
+
+def _batched_queries_serializable() -> AbstractContextManager[None]:
+    return replaced(QueryKind, "send", _send_serializable_batch)
 
 
 def _existing_keys_unchanged(self: Transaction, span: tuple[bytes, bytes], read: GetResult) -> list[Compare]:
@@ -74,6 +102,22 @@ MUTATIONS = (
         "The client reports a write as rejected if its retry is, although the first attempt was applied.",
         "a lost response to an idempotent write, and a member that rejects the retry",
         _rejected_retry_is_definite,
+        world="simulated",
+    ),
+    Mutation(
+        "stale-batched-gets",
+        "Tercet's batching of calls",
+        "The client sends a batch of linearizable gets as serializable ones.",
+        "concurrent gets of one client, on a member that lacks a write",
+        _batched_gets_serializable,
+        world="simulated",
+    ),
+    Mutation(
+        "stale-batched-queries",
+        "Tercet's batching of calls",
+        "The client sends a batch of linearizable queries as serializable ones.",
+        "concurrent queries of one client, on a member that lacks a command",
+        _batched_queries_serializable,
         world="simulated",
     ),
     Mutation(

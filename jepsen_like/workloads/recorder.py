@@ -7,6 +7,7 @@ end are indeterminate.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -75,6 +76,8 @@ class Recorder:
         self.has_small_limits = False  # the run has lowered a limit above which members reject requests
         self.has_anomaly = False  # a feature workload has reported one
         self.completed_features: set[str] = set()  # those that have completed an iteration
+        #: The sums of the ``ClientStatistics`` of the main workload's public clients; empty if it has none.
+        self.client_statistics: Counter[str] = Counter()
         self.activity: list[Activity] = []  # what shrinking may still remove
         #: Formats an operation, by invocation time. Only a failed run pays for calling these.
         self.descriptions: dict[int, Callable[[], str]] = {}

@@ -1,28 +1,45 @@
-"""A workload for a user state machine: registers with read, write and compare-and-set.
+"""A workload of the public client: registers in a user state machine and in keys.
 
-It uses the same members, faults and recorder as the key-value workload. It checks that calls are linearizable
-although each member runs the code independently, may crash, and may restore its state from a snapshot.
+The tasks of a host share one ``Client``, and start their calls in bursts. So the client batches their gets,
+queries and commands, and hedges them if the cluster has ``peers``. The workload checks that these calls are
+linearizable, although each member may crash, and may restore its state from a snapshot.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tercet.net.client.state_machines import call_machine
+import trio
+
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.rows.table import Table
 from tercet.sim.faults.operator import with_login
 
 from ..history.format import Operation
+from .features.base import OpenClient
+from .generator import PREFIX
 from .recorder import Recorder
 
 if TYPE_CHECKING:
+    from tercet.net.client.client import Client
     from tercet.net.client.rpc import RpcClient
     from tercet.sim.run import ClientContext
 
-_NAMES = ("x", "y")
+
+class _Store(NamedTuple):
+    """The registers in one place, and the calls of a full burst. A burst has all of these, or only one."""
+
+    names: tuple[str, ...]
+    kinds: tuple[str, ...]
+
+
+# The client sends the first of several concurrent calls by itself, so a batch needs at least three.
+_MACHINE: Final = _Store(("x", "y"), ("read", "read", "read", "write", "cas", "cas"))
+_KEYS: Final = _Store((f"{PREFIX}x", f"{PREFIX}y"), ("read", "read", "read", "write"))
+_BURSTS_MAX: Final = 4  # of one client at a time
 
 
 class Registers(StateMachine):
@@ -55,25 +72,51 @@ class Registers(StateMachine):
 async def run_registers(recorder: Recorder, context: ClientContext, client: RpcClient, pause_ms: int) -> None:
     """Run one client until ``context.stop``."""
     rng = context.world.rng.stream("registers")
+    db = OpenClient(client)
     seen: dict[str, Any] = {}
-    serial = context.number
-    while not context.stop.is_set():
-        name = rng.choice(_NAMES)
-        kind = rng.choice(("read", "read", "write", "cas", "cas"))
-        serial += context.count  # keeps values unique
+    serials = count(context.number + context.count, context.count)  # no two clients write the same value
+
+    async def call(name: str, kind: str) -> None:
+        serial = next(serials)
         value = {"read": None, "write": serial, "cas": (seen.get(name), serial)}[kind]
         operation = Operation(context.number, kind, 0, key=name, value=value)
-        call = partial(with_login, client, partial(_perform, client, operation))
-        result = await recorder.call(operation, call, context.now)
+        perform = _perform_on_key if name.startswith(PREFIX) else _perform_on_machine
+        action = partial(with_login, client, partial(perform, db, operation))
+        result = await recorder.call(operation, action, context.now)
         if kind == "read" and not recorder.last_error:
             seen[name] = result
-        await context.world.clock.sleep(rng.randrange(1, pause_ms + 1) / 1000)
+
+    async def burst() -> None:
+        store = rng.choice((_MACHINE, _KEYS))
+        async with trio.open_nursery() as calls:
+            for kind in rng.sample(store.kinds, rng.choice((1, len(store.kinds)))):
+                calls.start_soon(call, rng.choice(store.names), kind)
+
+    try:
+        async with trio.open_nursery() as bursts:
+            while not context.stop.is_set():
+                # Bursts overlap, so that a cut-off member still gets reads once its state is stale.
+                if len(bursts.child_tasks) < _BURSTS_MAX:
+                    bursts.start_soon(burst)
+                await context.world.clock.sleep(rng.randrange(1, pause_ms + 1) / 1000)
+    finally:  # also if the client is killed
+        recorder.client_statistics.update(client.statistics()._asdict())
 
 
-async def _perform(client: RpcClient, operation: Operation) -> Any:
+async def _perform_on_machine(db: Client, operation: Operation) -> int | None:
     if operation.f == "read":
-        return await call_machine(client, Registers.read, (operation.key,), {})
+        return await db.call(Registers.read, operation.key)
+    value: Any = operation.value
     if operation.f == "write":
-        return await call_machine(client, Registers.write, (operation.key, operation.value), {})
-    assert isinstance(operation.value, tuple)
-    return await call_machine(client, Registers.cas, (operation.key, *operation.value), {})
+        await db.call(Registers.write, operation.key, value)
+        return None
+    expected, new = value
+    return await db.call(Registers.cas, operation.key, expected, new)
+
+
+async def _perform_on_key(db: Client, operation: Operation) -> int | None:
+    if operation.f == "read":
+        value = await db.get(operation.key)
+        return None if value is None else int(value)
+    await db.put(operation.key, str(operation.value))
+    return None

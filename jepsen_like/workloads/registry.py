@@ -111,11 +111,12 @@ _MAIN: Final = (
     ),
     Workload(
         "machine-register",
-        KvClient(run_registers, watchers=0),
+        # A client hedges after a share of its timeout, which must be shorter than most faults.
+        KvClient(run_registers, watchers=0, request_seconds=1.5),
         checker="cas-register",
         options={"machines": (definition_of(Registers),)},
         weight=2,
-        summary="Calls to registers in a replicated state machine.",
+        summary="Registers in a state machine and in keys. The tasks of a host share one `tercet.Client`.",
     ),
     Workload(
         "v2",

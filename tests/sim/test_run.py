@@ -18,6 +18,7 @@ from tercet.core.trace import read_trace, verify
 from tercet.jepsen_like.campaign import plan as plans
 from tercet.jepsen_like.campaign.choices import block_start
 from tercet.jepsen_like.campaign_command import campaign
+from tercet.jepsen_like.workloads import registers
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.net.replica.loop import RaftLoop
 from tercet.sim.faults.catalog import Fault
@@ -147,6 +148,7 @@ def test_members_get_the_options_of_the_workload() -> None:
 def test_run_in_which_every_operation_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     without_machine = msgspec.structs.replace(WORKLOADS["machine-register"], options={})
     monkeypatch.setattr(plans, "WORKLOADS", {**WORKLOADS, "machine-register": without_machine})
+    monkeypatch.setattr(registers, "_KEYS", registers._MACHINE)  # calls on keys would succeed
     outcome, _ = plans.run_plan(plans.Plan(seed=1, seconds=1.0, workloads=("machine-register",)))
     assert outcome.verdict == "unknown"
     assert "no operation of the workload machine-register succeeded" in outcome.reason

@@ -5,7 +5,8 @@ The command runs the first plans of a default campaign, and writes what they exe
 
 - for a flag, that a member has started with a value other than the default;
 - for an RPC, that a member has called its handler;
-- for a function or method of the client library, that it has been called.
+- for a function or method of the client library, that it has been called;
+- for a kind of batch or a hedge, that a run has checked its results for linearizability.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import tercet
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS
 from tercet.jepsen_like.campaign.plan import run_plan
+from tercet.net.client.rpc.client import ClientStatistics
 from tercet.net.config.flag_table import FLAGS, TABLE, Effect
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.services.declare import Rule, rules_of
@@ -47,10 +49,15 @@ _FLAGS_OF_FIELDS: Final = {
 
 
 def inventory() -> set[str]:
-    """Return the flags that have an effect, the RPCs, and the client's public functions and methods."""
+    """Return the flags that have an effect, the RPCs, and the client's functions, batches and hedges."""
     used = {flag.name for flag in TABLE if flag.effect is Effect.USED}
     aliases = {f"experimental-{name}" for name in used}
-    return {*(f"--{name}" for name in used - aliases), *METHODS, *client_functions()}
+    return {
+        *(f"--{name}" for name in used - aliases),
+        *METHODS,
+        *client_functions(),
+        *ClientStatistics._fields,
+    }
 
 
 def client_functions() -> dict[str, tuple[object, str]]:
@@ -131,6 +138,7 @@ def main(runs: int) -> None:
     with recording() as exercised:
         for plan in default_plans(range(1, runs + 1)):
             outcome, _ = run_plan(plan)
+            exercised.update(name for name, count in outcome.client_statistics.items() if count)
             print(f"seed {plan.seed}: {outcome.verdict}; {len(exercised)} items so far", flush=True)
             if outcome.verdict == "invalid":
                 sys.exit(outcome.reason)

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from tercet.jepsen_like.campaign.plan import run_plan
+from tercet.net.client.rpc.client import ClientStatistics
 
 from tests.support.plans import seeded_plan
 from tests.tools.inventory import EXERCISED_FILE, inventory, recording
@@ -24,6 +25,11 @@ def test_everything_is_exercised_or_has_a_reason() -> None:
         "exercise these and run `python -m tests.tools generate inventory`, "
         "or give a reason in not_exercised.yaml"
     )
+
+
+def test_every_kind_of_batch_and_a_hedge_are_checked_for_linearizability() -> None:
+    """Users' calls take these paths by default, so no reason excuses them."""
+    assert set(ClientStatistics._fields) <= EXERCISED
 
 
 def test_nothing_that_is_exercised_has_a_reason() -> None:

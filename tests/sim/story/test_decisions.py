@@ -245,7 +245,9 @@ def test_recording_changes_no_digest(monkeypatch: pytest.MonkeyPatch, workloads:
 
 
 def test_forwarded_calls_of_a_state_machine_have_their_method_and_outcome() -> None:
-    plan = seeded_plan(seed=1, nodes=3, seconds=0.5, clients=3, workloads=("machine-register",), schedule=())
+    plan = seeded_plan(
+        seed=1, nodes=3, seconds=0.5, clients=3, pause_ms=50, workloads=("machine-register",), schedule=()
+    )
     outcome, run = run_plan(plan, explains=True)
     events = timeline_of(outcome, run.history, run.verdict).events(run.result, run.recorded)
     assert not [event.text for event in events if isinstance(event, ErrorEvent)]

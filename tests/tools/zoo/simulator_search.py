@@ -68,6 +68,8 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "watch-resumes-from-now": SearchHint("slow-watcher", (3,), "watch", 500, 4.0),
         "retry-non-idempotent": SearchHint("crash-at-point:loop.applied", (3,), "append", 500, 4.0),
         "rejected-retry-is-definite": SearchHint("all", (3,), "client-api", seconds=3.0),
+        "stale-batched-gets": SearchHint("isolate", (3,), "machine-register", 500, 4.0),
+        "stale-batched-queries": SearchHint("isolate", (3,), "machine-register", 500, 4.0),
         "transaction-ignores-phantoms": SearchHint("all", (3,), "client-transactions", seconds=3.0),
         "view-watches-from-now": SearchHint("all", (3,), "watchers", seconds=3.0),
         "log-dropped-on-restart": SearchHint("scenarios:power-loss-all,rolling-crash", (3,), "append", 100),
