@@ -9,7 +9,10 @@ import pytest
 import trio
 
 import tercet
+from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.mutations.mutation import replaced
+from tercet.net.membership.lifecycle.running import Lifecycle
 from tercet.net.startup.recovery import SKIPPED_DAMAGE
 from tercet.sim.faults.operator import call_unary
 
@@ -302,6 +305,52 @@ async def test_damaged_member_that_leaves_does_not_return(site: Deployment) -> N
     await site.start(node)
     await site.until(lambda: node.has_exited)
     assert not is_moved(site, node)
+
+
+async def remove_after_rejected_repair(site: Deployment, *, is_stopped_first: bool = False) -> Node:
+    """As an operator, remove a damaged member whose repair the leader rejects. Return its exited node."""
+    leader, node, _, absent = await found(site, "abcd", **SCRUB)
+    site.world._cluster.allow_removal(absent.host)
+    site.world._cluster.allow_removal(node.host)
+    await site.stop(absent)
+    async with site.connect(leader) as db:
+        await db.remove_member(absent.member.member_id)
+        damage(site, node, "row")
+        await site.expect(node, "is listed, but is no voter", 30)
+        if is_stopped_first:
+            await site.stop(node)
+        await db.remove_member(node.member.member_id)
+    await site.until(lambda: not node.is_running)
+    return node
+
+
+@pytest.mark.parametrize("is_stopped_first", [False, True])
+@simulated
+async def test_member_that_an_operator_removes_after_a_rejected_repair_does_not_return(
+    site: Deployment, is_stopped_first: bool
+) -> None:
+    node = await remove_after_rejected_repair(site, is_stopped_first=is_stopped_first)
+    assert "Start it again" not in str(node.error)
+    await site.start(node)
+    await site.until(lambda: node.has_exited or is_moved(site, node))
+    assert not is_moved(site, node)
+
+
+@simulated
+async def test_rejection_does_not_withdraw_an_earlier_request_with_unknown_outcome(site: Deployment) -> None:
+    request_repair = Lifecycle.request_repair
+    errors = [rpc_errors.TIMEOUT.fresh()]
+
+    async def time_out_once(lifecycle: Lifecycle) -> None:
+        if errors:
+            raise errors.pop()
+        await request_repair(lifecycle)
+
+    with replaced(Lifecycle, "request_repair", time_out_once):
+        # The member cannot distinguish this removal from a late effect of its first request.
+        node = await remove_after_rejected_repair(site)
+        await site.start(node)
+        await site.until(lambda: is_moved(site, node))
 
 
 @simulated
