@@ -26,7 +26,13 @@ class LeaderHandle(LockHandle):
 
     def __init__(self, held: LockHandle, client: RpcClient) -> None:
         super().__init__(held.key, held.revision, held.lease)
+        self._held = held
         self._client = client
+
+    @property
+    def plain_handle(self) -> LockHandle:
+        """Internal: the lock's handle. Because of ``proclaim``, a bridge wraps this one in a proxy."""
+        return self._held
 
     async def proclaim(self, value: str | bytes) -> None:
         """Publish a new value without giving up leadership.

@@ -174,6 +174,8 @@ def test_task_of_a_job_needs_unfenced_for_what_its_handle_cannot_protect(library
             await check_writes(db, r"pages\.pending", UNFENCED)
             with pytest.raises(TypeError, match=r"no keys.*held=tercet\.UNFENCED"):
                 await db.put("key", "value", held=held)
+            with pytest.raises(TypeError, match=r"not of other.*held=tercet\.UNFENCED"):
+                await db.call("other.change", held=held)
             await db.call(Pages.finish, held=held)
             with missing_held():
                 await db.call(Pages.mail)
@@ -249,6 +251,58 @@ def test_check_covers_child_tasks_threads_and_other_clients(library: str) -> Non
                 await asyncio.to_thread(write_blocking)
 
     run(library, scenario)
+
+
+def check_other_clients_accept(held: tercet.LockHandle) -> None:
+    """In a thread of the block: make each write through a new client of each kind."""
+
+    async def write_async() -> None:
+        async with tercet.connect() as other:
+            for write in writes_of(other):
+                await write(held=held)
+
+    trio.run(write_async)
+    asyncio.run(write_async())
+    with tercet.connect_sync() as other:
+        for write in writes_of(other):
+            write(held=held)
+
+
+@pytest.mark.parametrize("block", SCOPES)
+def test_handle_of_asyncio_fences_the_writes_of_other_clients(block: str) -> None:
+    async def scenario(db: tercet.Client) -> None:
+        await db.queue("b").put("item")
+        async with SCOPES[block](db) as held:
+            await asyncio.to_thread(check_other_clients_accept, held)
+        assert await db.call(Pages.count) == 3
+
+    run("asyncio", scenario)
+
+
+@pytest.mark.parametrize("block", SCOPES)
+def test_blocking_handle_fences_the_writes_of_other_clients(block: str) -> None:
+    def scenario(db: tercet.SyncClient) -> None:
+        db.queue("b").put("item")
+        with SCOPES[block](db) as held:
+            check_other_clients_accept(held)
+        assert db.call(Pages.count) == 3
+        with tercet.connect_sync() as other, pytest.raises(tercet.Conflict):
+            other.put("key", "late", held=held)
+
+    run_blocking(scenario)
+
+
+def test_held_of_another_type_is_rejected_with_both_remedies() -> None:
+    async def scenario(db: tercet.Client) -> None:
+        async with db.lock("b") as held:
+            revision = (await db.range("key")).revision
+            for write in writes_of(db):
+                for mistake in (False, "UNFENCED", held.revision, held.lease):
+                    with pytest.raises(TypeError, match=r"held must be the handle.*tercet\.UNFENCED"):
+                        await write(held=mistake)
+            assert (await db.range("key")).revision == revision
+
+    run("trio", scenario)
 
 
 @on_both_loops
