@@ -53,7 +53,7 @@ class Compactor:
         retention: Seconds or revisions to retain. 0 disables auto compaction.
     """
 
-    OPTIONAL_TASKS = ("run_near_quota",)
+    BACKGROUND_TASKS = ("run", "run_near_quota")
 
     def __init__(self, world: World, replica: Replica, data_dir: str, mode: str, retention: float) -> None:
         self._world = world

@@ -32,8 +32,6 @@ class AlarmMonitor:
         check_corruption: Compares the members, and raises their alarms. Raises ``RpcError`` if it cannot.
     """
 
-    OPTIONAL_TASKS = ("run",)
-
     def __init__(
         self,
         world: World,

@@ -58,7 +58,6 @@ class Scrub:
     """
 
     OPTIONAL_TASKS = ("run",)
-    BACKGROUND_TASKS = ()
 
     def __init__(
         self, world: World, committer: Committer, integrity: Integrity, interval_seconds: float

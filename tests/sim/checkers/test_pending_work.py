@@ -12,6 +12,7 @@ from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.member import _Member
 from tercet.net.server.machines.router import Router
+from tercet.net.storage.alarm_monitor import AlarmMonitor
 from tercet.net.storage.committer import Committer
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
@@ -82,6 +83,23 @@ def test_background_task_that_returns_is_reported(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(LeaseExpirer, "run", run_briefly)
     expected = "background tasks run on n1: the task LeaseExpirer.run has ended"
     assert violations_after(lambda _: None, 1.1) == [expected]
+
+
+def test_task_of_an_embedded_member_that_returns_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_briefly(self: AlarmMonitor) -> None:
+        await trio.sleep(0.5)
+
+    async def serve() -> None:
+        async with tercet.member("solo"):
+            await trio.sleep(2)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("solo").run(serve)
+
+    run_briefly.__qualname__ = AlarmMonitor.run.__qualname__
+    monkeypatch.setattr(AlarmMonitor, "run", run_briefly)
+    with pytest.raises(tercet.PropertyViolation, match=r"the task AlarmMonitor\.run has ended"):
+        tercet.SimulatedWorld(1).run(test)
 
 
 @pytest.mark.costly
