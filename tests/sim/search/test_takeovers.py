@@ -19,6 +19,7 @@ from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.fault_points import Attempt
 from tercet.sim.search.plan import TestPlan, read_plan, sorted_by_time
 from tercet.sim.search.point_coverage import PointCoverage
+from tercet.sim.search.point_search import _REQUIRED_RANKS_WITH_MEMBERS
 from tercet.sim.search.request_faults import has_missed_delivery
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, run_test
 from tercet.sim.search.takeovers import Returns, has_returned
@@ -190,6 +191,26 @@ async def in_job(starts: list[str], db: tercet.Client, name: str) -> None:
 async def in_lock(starts: list[str], db: tercet.Client, name: str) -> None:
     async with db.lock("work", ttl=5):
         await count(db, name, starts)
+
+
+def test_late_write_of_a_connected_holder_replaces_as_many_required_runs_as_it_adds() -> None:
+    baseline = run(on_three_nodes(partial(in_lock, []), members=1), members=1)
+
+    def required_at_write(kinds: str) -> list[str]:
+        pool = BaselinePool(kinds.split(","), choose_fault_lengths(baseline, 15), PointCoverage())
+        pool.add(baseline, Shard())
+        return [
+            attempt.name
+            for attempt in pool.at_requests
+            if "counter" in str(attempt.points[0].request)
+            and attempt.priority.rank <= _REQUIRED_RANKS_WITH_MEMBERS["requests"]
+        ]
+
+    others = "kill,pause,isolate,drop-message,delay-message"
+    names = required_at_write(f"{others},slow-sender")
+    follow_ups = names.count("late past the lease")  # each may get a "late at the takeover"
+    assert follow_ups > 0
+    assert len(names) + follow_ups <= len(required_at_write(others))
 
 
 @pytest.mark.parametrize(("body", "members"), [(in_spread, 1), (in_spread, 0), (in_job, 1), (in_lock, 1)])
