@@ -39,7 +39,7 @@ WORKER_FAILURES: Final = 8
 #: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
 #: version keeps it from opening the backend. Entries do the same as before.
 CHECKSUM_SUM: Final = 9
-#: A heartbeat tells a follower that it lags. No code branches on this, because an older member ignores that.
+#: Heartbeats and their responses report faulty links. No code branches on this: an older member ignores that.
 LAG_IN_HEARTBEATS: Final = 10
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
 SUPPORTED: Final = range(INITIAL, LAG_IN_HEARTBEATS + 1)

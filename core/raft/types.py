@@ -190,6 +190,7 @@ class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply
     promise_ms: Natural = 0  # for how long the sender will not vote (``leader_lease``); 0: no promise
     is_paused: bool = False  # set by the driver while it cannot accept entries: send none, and no snapshot
     delay_ms: Natural = 0  # only the drivers set and read it (``net.replica.fitness``)
+    has_link_problem: bool = False  # likewise: the sender's clients cannot work through this leader
 
 
 class ProposeRequest(_Message, frozen=True, array_like=True, tag="ProposeRequest", kw_only=True):

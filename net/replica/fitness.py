@@ -16,7 +16,8 @@ which is that of the slowest voter in the fastest quorum. An unfit member acts o
 
 A follower is also unfit if only its links are at fault: the leader reports that it lacks entries which a
 quorum has had for that long, none of its ReadIndex rounds is confirmed, or the connection for its proposals
-blocks repeatedly. A pause would not help it.
+blocks repeatedly. A pause would not help it. If a quorum reports such a problem, the leader's links are the
+likely cause, so it transfers its leadership.
 
 A paused member and such a follower still reach the leader, so their clients could keep locks and tasks on
 which they make no progress. After one peer timeout, they are therefore *out of service*: they neither grant
@@ -40,7 +41,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from tercet.core.raft import RaftState
-from tercet.core.raft.quorum import reached
+from tercet.core.raft.quorum import VoteResult, reached, vote_result
 from tercet.core.raft.types import AppendRequest, HeartbeatReply, HeartbeatRequest, Message, VoteRequest
 
 from ..common import cluster_health
@@ -87,6 +88,7 @@ _LINK_PROBLEMS: Final = (Problem.LAGGING, Problem.READS, Problem.WRITES)
 
 class _Report(NamedTuple):
     delay_ms: int
+    has_link_problem: bool
     received_ms: int
 
 
@@ -168,6 +170,7 @@ class Fitness:
         self._is_lagging = False  # according to the leader's last heartbeat
         self._blocked_count = 0  # as in ``Links``, at the last tick
         self._blocked_at_ms = deque([-inf, -inf], maxlen=2)  # the last two times that it has grown
+        self._blocked_term = 0  # in which those times were taken
         self._link_problem: Problem | None = None
         self._lagging_peers: list[int] = []  # on a leader
         self._unapplied: deque[tuple[int, int]] = deque()  # commit indexes, each with the time of its tick
@@ -181,6 +184,7 @@ class Fitness:
         self._leads_since_ms = 0
         self._fit_until_ms = 0
         self._next_transfer_ms = 0
+        self._blamed_at_ms = -inf  # when it last began a transfer because of its followers' link problems
         self._abstains_until_ms = 0  # 0 unless it abstains
         self._abstentions = 0  # since the commit index has last changed
         self._abstained_at_index = 0
@@ -261,6 +265,9 @@ class Fitness:
         if self._blocked_count != self._links.blocked_count:
             self._blocked_count = self._links.blocked_count
             self._blocked_at_ms.append(self._now_ms)
+        if self._blocked_term != state.current_term:  # the fault may have been the former leader's
+            self._blocked_term = state.current_term
+            self._blocked_at_ms.extend([-inf, -inf])
         # If all disks are slow, one of the followers is always behind, and a new leader confirms no read.
         limit_ms = max(self._stall_ms, FASTER_FACTOR * self._quorum_delay_ms)
         if self._stall_ms + lag_ms >= limit_ms:
@@ -346,7 +353,7 @@ class Fitness:
         if message.term < state.current_term:
             return
         if type(message) is HeartbeatReply:
-            self._reports[message.sender] = _Report(message.delay_ms, self._now_ms)
+            self._reports[message.sender] = _Report(message.delay_ms, message.has_link_problem, self._now_ms)
         elif type(message) is HeartbeatRequest and not message.quiet:
             self._is_lagging = message.is_lagging
             if message.quorum_delay_ms != self._quorum_delay_ms:
@@ -364,8 +371,12 @@ class Fitness:
             if self._abstains_until_ms and type(message) in (AppendRequest, HeartbeatRequest, VoteRequest):
                 continue
             if type(message) is HeartbeatReply:
-                is_paused = self.is_paused or self._backlog.is_full
-                message = replace(message, is_paused=is_paused, delay_ms=self._recent_delay_ms)
+                message = replace(
+                    message,
+                    is_paused=self.is_paused or self._backlog.is_full,
+                    delay_ms=self._recent_delay_ms,
+                    has_link_problem=self._link_problem is not None,
+                )
             elif type(message) is HeartbeatRequest:
                 is_lagging = message.to in self._lagging_peers
                 message = replace(message, quorum_delay_ms=self._quorum_delay_ms, is_lagging=is_lagging)
@@ -376,7 +387,8 @@ class Fitness:
 
     def has_reported_unfit(self, member_id: int) -> bool:
         """Return whether a member has reported to this leader that it is unfit, or has recently been."""
-        return member_id in self._reports and self._reports[member_id].delay_ms >= self._stall_ms
+        report = self._reports.get(member_id)
+        return report is not None and (report.delay_ms >= self._stall_ms or report.has_link_problem)
 
     def _find_lagging_peers(self, state: RaftState) -> list[int]:
         """Return the members that lack entries which were committed long ago. They are never a quorum."""
@@ -415,28 +427,57 @@ class Fitness:
         return -reached(state.configuration, [-delay_ms for delay_ms in delays_ms])
 
     def _choose_successor(self, state: RaftState) -> int:
-        """Return the most up-to-date voter that is much faster than this unfit leader, or 0."""
+        """Return the most up-to-date voter that would be a better leader than this member, or 0."""
         if state.leadership is None:
             self._next_transfer_ms = 0
             return 0
-        if self.problem is None or self._now_ms < self._next_transfer_ms:
+        if self._now_ms < self._next_transfer_ms:
             return 0
-        # If all disks fill together, the earlier reports are outdated. The others need a tick to notice.
-        informed_ms = self._fit_until_ms + 2 * state.config.tick_ms
+        if self.problem is not None:
+            cause = f"this member {self.problem}"
+            suitable = self._find_faster_members(state)
+        else:
+            cause = "a quorum cannot work through this member; check its network, including the MTU"
+            suitable = self._find_blocked_quorum(state)
         candidates = [
             (peer.match_index, -self._delay_of(peer.node_id), peer.node_id)
             for peer in state.leadership.progress
-            if peer.node_id in state.configuration.voters
-            and self._is_slower_than(self._delay_of(peer.node_id))
-            and self._reports[peer.node_id].received_ms >= informed_ms
+            if peer.node_id in suitable and peer.node_id in state.configuration.voters
         ]
         if not candidates:
             return 0
+        if self.problem is None:
+            self._blamed_at_ms = self._now_ms
         # A transfer blocks proposals, so one that fails must not be repeated immediately.
         self._next_transfer_ms = self._now_ms + self._stall_ms + self._timeout_ms
         *_, successor = max(candidates)
-        self._world.probe.log("warn", f"transferring leadership because this member {self.problem}")
+        self._world.probe.log("warn", f"transferring leadership because {cause}")
         return successor
+
+    def _find_faster_members(self, state: RaftState) -> list[int]:
+        # If all disks fill together, the earlier reports are outdated. The others need a tick to notice.
+        informed_ms = self._fit_until_ms + 2 * state.config.tick_ms
+        return [
+            member
+            for member, report in self._reports.items()
+            if self._is_slower_than(self._delay_of(member)) and report.received_ms >= informed_ms
+        ]
+
+    def _find_blocked_quorum(self, state: RaftState) -> list[int]:
+        """Return the members that report a link problem, if they are a quorum and a transfer may help."""
+        # The first reports to a new leader are about its predecessor.
+        if self._now_ms - self._leads_since_ms < self._timeout_ms:
+            return []
+        # If the leadership has returned after such a transfer, the links of all members are probably faulty.
+        is_recent = self._now_ms - self._blamed_at_ms < _BACKOFF_FACTOR * self._stall_ms
+        if is_recent and self._blamed_at_ms < self._leads_since_ms:
+            return []
+        blocked = [
+            member
+            for member, report in self._reports.items()
+            if report.has_link_problem and self._delay_of(member) != _UNKNOWN
+        ]
+        return blocked if vote_result(state.configuration, blocked) is VoteResult.WON else []
 
     def _update_abstention(self, state: RaftState) -> None:
         """Begin to abstain if this leader cannot replicate. End that once another member leads."""

@@ -232,3 +232,19 @@ def test_leader_with_a_hung_backend_pauses_and_resumes_when_it_is_needed() -> No
         assert await count_writes(sim, cluster, successor, 6) >= 5
 
     with_leader(test)
+
+
+@pytest.mark.costly
+def test_leader_learns_that_a_follower_with_faulty_links_is_unfit() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        follower = followers_of(cluster, leader)[0]
+        fitness = cluster.replicas[leader].fitness
+        follower_id = cluster.replicas[follower].member_id
+        assert not fitness.has_reported_unfit(follower_id)
+        for _ in range(2):
+            cluster.replicas[follower].links.blocked_count += 1
+            await sim.sleep(0.5)
+        assert fitness.has_reported_unfit(follower_id)
+        assert cluster.leader() == leader
+
+    with_leader(test)

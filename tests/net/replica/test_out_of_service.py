@@ -118,6 +118,54 @@ def test_node_loses_its_lease_if_only_its_own_large_writes_are_lost() -> None:
     assert losers == [unfit]
 
 
+@pytest.mark.parametrize(("kind", "amount"), [("mtu", 1400), ("no-reads", 0)])
+def test_leader_that_its_followers_cannot_use_transfers_its_leadership(kind: str, amount: int) -> None:
+    async def test(run: Run) -> None:
+        faulty = run.world.leader
+        assert faulty is not None
+        served = set()
+
+        async def use(name: str) -> None:
+            async with tercet.connect(f"{name}:2379") as db, db.lease(ttl=10):
+                while True:
+                    with suppress(tercet.TercetError):
+                        await db.put(name, LARGE)
+                        await db.get(name)
+                        served.add(name)
+                    await trio.sleep(1)
+
+        # The leader has no large entry of its own, so it commits all that reach it.
+        run.world.inflict(kind, faulty, amount=amount)
+        for name in run.followers:
+            run.world.host(f"client-{name}").start(use, name)
+        await trio.sleep(25)
+        assert served == set(run.followers)
+        assert run.world.leader != faulty
+
+    simulate(test)
+
+
+def test_leadership_does_not_circulate_if_all_links_are_faulty() -> None:
+    async def test(run: Run) -> None:
+        async def read(name: str) -> None:
+            async with tercet.connect(f"{name}:2379") as db:
+                while True:
+                    with suppress(tercet.TercetError):
+                        await db.get("key")
+                    await trio.sleep(1)
+
+        for name in run.world.members:
+            run.world.inflict("no-reads", name)
+            run.world.host(f"client-{name}").start(read, name)
+        await trio.sleep(20)  # every member may try one transfer
+        leader = run.world.leader
+        for _ in range(10):
+            await trio.sleep(1)
+            assert run.world.leader == leader
+
+    simulate(test)
+
+
 def test_member_that_is_fit_between_two_slow_batches_stays_out_of_service() -> None:
     async def test(run: Run) -> None:
         holder = await run.start("holder", Contender(run.followers[:1], ttl=20))
