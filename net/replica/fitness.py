@@ -21,8 +21,8 @@ likely cause, so it transfers its leadership.
 
 A paused member and such a follower still reach the leader, so their clients could keep locks and tasks on
 which they make no progress. After one peer timeout, they are therefore *out of service*: they neither grant
-nor renew leases, and end the watches that require a leader. A client with another endpoint moves there, and
-any other loses its leases after their TTL.
+nor renew leases, and end watches and the calls that wait for a lock. A client with another endpoint moves
+there, and any other loses its leases after their TTL.
 
 If no quorum has disk space, no member pauses, and all reject the writes that need space (``Quota``).
 
@@ -150,6 +150,8 @@ class Fitness:
         self.rejects_requests = False
         #: Whether it rejects leases and ends watches, so that its clients move their work elsewhere.
         self.is_out_of_service = False
+        #: Called when ``is_out_of_service`` has become true.
+        self.on_out_of_service: list[Callable[[], None]] = []
         #: Whether no quorum has disk space, as far as this member knows.
         self.is_cluster_full = False
         #: Called when ``is_cluster_full`` has changed.
@@ -284,10 +286,12 @@ class Fitness:
     def _update_service(self) -> None:
         """Set ``is_out_of_service``. A short problem changes nothing, and a recurring one has no gaps."""
         cannot_serve = self.is_paused or self._link_problem is not None
-        if self._unable_to_serve.age_ms(cannot_serve, self._now_ms) >= self._timeout_ms:
-            if not self.is_out_of_service:
-                self._world.probe.log("warn", "this member is out of service: it rejects leases")
+        unable_ms = self._unable_to_serve.age_ms(cannot_serve, self._now_ms)
+        if unable_ms >= self._timeout_ms and not self.is_out_of_service:
+            self._world.probe.log("warn", "this member is out of service: it rejects leases and ends watches")
             self.is_out_of_service = True
+            for listener in self.on_out_of_service:
+                listener()
         # A member needs 12 s for each batch of entries, and is fit for the first 3 of them. One renewal in
         # that time would keep a lease alive.
         has_delay = self._delay_ms > FASTER_FACTOR * self._quorum_delay_ms

@@ -48,6 +48,7 @@ class KeyWaiters:
         self._last_waiter_id = 0
         self._unsubscribe: Callable[[], None] | None = None
         self._stopped = False
+        replica.fitness.on_out_of_service.append(lambda: self.wake_all(0))
 
     async def wait(self, *ranges: Range) -> int:
         """Wait until a key in one of the ranges is put or deleted. This may also return without a change.
@@ -56,10 +57,9 @@ class KeyWaiters:
             The first revision during the wait that may have such a change.
 
         Raises:
-            RpcError: STOPPED if the member is stopping.
+            RpcError: STOPPED if the member is stopping; UNFIT_WAIT if it is out of service.
         """
-        if self._stopped:
-            raise rpc_errors.STOPPED.fresh()
+        self._require_serving()
         self._last_waiter_id += 1
         waiter_id = self._last_waiter_id
         waiter = KeyWaiter()
@@ -72,9 +72,14 @@ class KeyWaiters:
             await waiter.woken.wait()
         finally:
             self._leave(waiter_id, ranges)
+        self._require_serving()
+        return waiter.revision
+
+    def _require_serving(self) -> None:
         if self._stopped:
             raise rpc_errors.STOPPED.fresh()
-        return waiter.revision
+        if self._replica.fitness.is_out_of_service:
+            raise rpc_errors.UNFIT_WAIT.fresh()
 
     async def events(self, start: bytes, end: bytes | None, revision: int) -> tuple[list[Event], int]:
         """Wait for events in [start, end) at or after ``revision``.
@@ -83,7 +88,7 @@ class KeyWaiters:
             The events of one or more complete revisions, and the revision to resume from.
 
         Raises:
-            RpcError: COMPACTED if such an event may be gone; STOPPED if the member is stopping.
+            RpcError: COMPACTED if such an event may be gone, or an error of ``wait``.
         """
         while True:
             store = self._replica.machine.store

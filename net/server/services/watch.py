@@ -164,16 +164,23 @@ class WatchService:
                 yield
 
     async def _monitor_leader(self) -> None:
-        """End the streams that require a leader if there is none for several election timeouts."""
+        """End the streams that may get no events.
+
+        These are the ones that require a leader if there is none for several election timeouts, and all
+        streams while the member is out of service.
+        """
         while True:
             await self.world.clock.sleep(self.election_timeout)
             if self.member.leader_id:
                 self._leaderless_checks = 0
             else:
                 self._leaderless_checks += 1
-            # A member that is out of service may get no events either. A waiter for a lock would miss its
-            # turn, and block all later ones, because it renews its lease through another member.
-            if self._leaderless_checks >= _LEADERLESS_CHECKS or self.member.fitness.is_out_of_service:
+            if self.member.fitness.is_out_of_service:
+                # A waiter for a lock would miss its turn, and block all later ones, because it renews its
+                # lease through another member. The mutex of etcd's Go client does not require a leader.
+                for stream in list(self._streams):
+                    stream.end(rpc_errors.NO_LEADER if stream in self._need_leader else rpc_errors.UNFIT_WAIT)
+            elif self._leaderless_checks >= _LEADERLESS_CHECKS:
                 for stream in list(self._need_leader):
                     stream.end(rpc_errors.NO_LEADER)
 

@@ -9,6 +9,8 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.common.cluster_health import State
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import http_request
@@ -246,5 +248,32 @@ def test_leader_learns_that_a_follower_with_faulty_links_is_unfit() -> None:
             await sim.sleep(0.5)
         assert fitness.has_reported_unfit(follower_id)
         assert cluster.leader() == leader
+
+    with_leader(test)
+
+
+@pytest.mark.costly
+def test_lock_call_fails_when_its_member_goes_out_of_service_and_succeeds_on_another() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        follower = followers_of(cluster, leader)[0]
+        async with (
+            cluster.client("c1", (cluster.client_url(leader),)) as healthy,
+            cluster.client("c2", (cluster.client_url(follower),)) as unfit,
+        ):
+            for lease_id in (1, 2):
+                await healthy.lease_grant(60, lease_id=lease_id)
+            await healthy.call("/v3lockpb.Lock/Lock", lockpb.LockRequest(name=b"lock", lease=1), bytes)
+            request = lockpb.LockRequest(name=b"lock", lease=2)
+
+            async def release_during_a_stall() -> None:
+                await sim.sleep(1)
+                sim.host(follower).disk.sync_latency_ns = HUNG_NS
+                await healthy.lease_revoke(1)
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(release_during_a_stall)
+                with pytest.raises(RpcError, match="may miss changes"):
+                    await unfit.call("/v3lockpb.Lock/Lock", request, bytes, 10)
+            await healthy.call("/v3lockpb.Lock/Lock", request, bytes)
 
     with_leader(test)

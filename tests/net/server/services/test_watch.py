@@ -573,13 +573,19 @@ def test_hasleader_stream_ends_when_the_leader_is_lost() -> None:
     with_harness(test)
 
 
-def test_hasleader_stream_ends_on_a_paused_member() -> None:
+def test_streams_end_on_a_member_that_is_out_of_service() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
-        stream = harness.open(nursery, "Watch/Watch", hasleader="true")
-        await started(stream, create())
-        harness.member.fitness.is_paused = True
-        await harness.world.clock.sleep(10)
-        assert stream.status == (14, "etcdserver: no leader")
+        with_hasleader = harness.open(nursery, "Watch/Watch", hasleader="true")
+        without_hasleader = harness.open(nursery, "Watch/Watch")
+        await started(with_hasleader, create())
+        await started(without_hasleader, create())
+        harness.member.fitness.is_out_of_service = True
+        await harness.world.clock.sleep(2)
+        assert with_hasleader.status == (14, "etcdserver: no leader")
+        assert without_hasleader.status == (
+            14,
+            "etcdserver: member is unfit and may miss changes; use another",
+        )
 
     with_harness(test)
 
