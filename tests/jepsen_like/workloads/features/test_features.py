@@ -241,17 +241,15 @@ def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
 
     monkeypatch.setattr(FeatureClient, "check", check_and_record)
     schedule = (Fault(0, "rolling-restart"),)
-    plan = seeded_plan(
-        seed=3,
-        pause_ms=500,
-        nodes=1,
-        seconds=1.0,
-        workloads=("register", "upgrades"),
-        clients=1,
-        schedule=schedule,
-    )
-    outcome, _ = run_plan(plan)
-    assert outcome.verdict == "valid", outcome.reason
+    for seed in range(1, 30):  # the restart must overtake the activation of version 1
+        workloads = ("register", "upgrades")
+        plan = seeded_plan(
+            seed=seed, pause_ms=500, nodes=1, seconds=1.0, workloads=workloads, clients=1, schedule=schedule
+        )
+        outcome, _ = run_plan(plan)
+        assert outcome.verdict == "valid", outcome.reason
+        if "-1" in counts[-1]:
+            break
     assert counts[-1] == "version 1 counted 0 calls, but its count was -1 at the upgrade"
 
 
