@@ -38,7 +38,8 @@ class Pings:
         self._clock = clock
         self._channel = channel
         self._in_flight: deque[_SentPing] = deque()  # oldest first
-        self.alive_at = clock.monotonic()
+        self.opened_at = clock.monotonic()
+        self.alive_at = self.opened_at
 
     def send(self) -> None:
         """Send a ping, unless too many are unacknowledged or the channel is full."""

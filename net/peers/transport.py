@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -212,7 +213,7 @@ class Peers:
     """
 
     COMPONENTS = ("peers",)
-    OPTIONAL_TASKS = ("_dial_until_removed", "_ping", "_run_priority_connection", "_serve_reverse")
+    OPTIONAL_TASKS = ("_dial_until_removed", "_run_priority_connection", "_serve_reverse")
 
     def __init__(
         self,
@@ -247,6 +248,7 @@ class Peers:
         self._member_urls: tuple[str, ...] = ()  # of all members, including this one
         self._nursery: trio.Nursery | None = None
         self._call_number = 0
+        self._pinged: dict[Pings, tuple[Peer, trio.CancelScope]] = {}  # by connection; the scope closes it
         self.set_members(peer_urls)
 
     @property
@@ -403,7 +405,7 @@ class Peers:
                 nursery.start_soon(self._dial_until_removed, peer)
             self._nursery = nursery
             try:
-                await trio.sleep_forever()
+                await self._ping_all()
             finally:
                 self._nursery = None
 
@@ -677,53 +679,62 @@ class Peers:
             peer.priority_pings = pings
         async with trio.open_nursery() as nursery:
             nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
-            nursery.start_soon(self._ping, peer, pings, nursery.cancel_scope)
+            pings.send()
+            self._pinged[pings] = (peer, nursery.cancel_scope)
             try:
-                await self._read_responses(peer, channel, decoder, pings)
-            except (OSError, trio.ClosedResourceError):
+                on_data = partial(self._on_responses, peer, channel, decoder, pings)
+                await channel.connection.receive_each(on_data, urgent=True)
+            except (trio.BrokenResourceError, trio.ClosedResourceError):
                 pass
             except PeerProtocolError as error:
                 self._log("warn", "peer protocol violation", peer, error=str(error))
+            finally:
+                del self._pinged[pings]
             nursery.cancel_scope.cancel()
 
-    async def _read_responses(
-        self, peer: Peer, channel: Channel, decoder: FrameDecoder, pings: Pings
-    ) -> None:
-        """Handle what the dialed member sends back, until EOF. Raises like ``read_frames``."""
-        while frames := await read_frames(channel.connection, decoder):
-            for frame in frames:
-                if isinstance(frame, CallResponse):
-                    pings.alive_at = self._world.clock.monotonic()
-                    peer.finish_call(frame.number, frame)
-                elif isinstance(frame, Pong):
-                    seconds = pings.on_pong(frame)
-                    if frame.read_bytes:
-                        self._links.slow_transfer_at = pings.alive_at
-                    # The main connection's round trip includes the wait behind entries, as replication does.
-                    if seconds is not None and channel is peer.channel:
-                        self._record_round_trip(peer, seconds)
-                elif isinstance(frame, ReverseRequest):
-                    self._on_reverse_request(peer, frame.purpose)
-                else:
-                    raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
+    def _on_responses(
+        self, peer: Peer, channel: Channel, decoder: FrameDecoder, pings: Pings, data: bytes
+    ) -> bool:
+        """Handle what the dialed member sends back. Return False at EOF. Raises ``PeerProtocolError``."""
+        for frame in decoder.feed(data):
+            if isinstance(frame, CallResponse):
+                pings.alive_at = self._world.clock.monotonic()
+                peer.finish_call(frame.number, frame)
+            elif isinstance(frame, Pong):
+                seconds = pings.on_pong(frame)
+                if frame.read_bytes:
+                    self._links.slow_transfer_at = pings.alive_at
+                # The main connection's round trip includes the wait behind entries, as replication does.
+                if seconds is not None and channel is peer.channel:
+                    self._record_round_trip(peer, seconds)
+            elif isinstance(frame, ReverseRequest):
+                self._on_reverse_request(peer, frame.purpose)
+            else:
+                raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
+        return bool(data)
 
     def _record_round_trip(self, peer: Peer, seconds: float) -> None:
         peer.latency.record(seconds)
         to = f"{peer.member_id:x}"
         self._world.probe.observe("etcd_network_peer_round_trip_time_seconds", seconds, To=to)
 
-    async def _ping(self, peer: Peer, pings: Pings, scope: trio.CancelScope) -> None:
-        """Send pings, and cancel ``scope`` once the peer has not proved for too long that it is alive."""
+    async def _ping_all(self) -> None:
+        """Ping on all connections together, and close those whose peer has been silent for too long."""
         clock = self._world.clock
         while True:
-            pings.send()
             await clock.sleep(PING_SECONDS)
-            if clock.monotonic() - pings.alive_at > self._idle_seconds:
-                break
-        scope.cancel()
+            now = clock.monotonic()
+            for pings, (peer, scope) in self._pinged.items():
+                if now - pings.alive_at > self._idle_seconds:
+                    scope.cancel()
+                    self._count_if_blocked(peer, now)
+                elif now - pings.opened_at >= PING_SECONDS / 2:  # the peer's ``Opening`` counts time in pings
+                    pings.send()
+
+    def _count_if_blocked(self, peer: Peer, now: float) -> None:
         # With a wrong MTU, one large proposal blocks all later ones, while small messages pass beside it.
-        other = peer.priority_pings
-        is_blocked = other is not None and clock.monotonic() - other.alive_at < self._idle_seconds / 2
+        priority = peer.priority_pings
+        is_blocked = priority is not None and now - priority.alive_at < self._idle_seconds / 2
         if is_blocked and peer.member_id == self._replica.leader_id:
             self._links.blocked_count += 1
 
