@@ -40,6 +40,7 @@ from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.wakeup import Waker
 from tercet.net.common.work import DEADLINE_SECONDS, Wait, WorkReport
 from tercet.net.replica.peer_calls import PeerCalls
 from tercet.net.replica.replica import Replica
@@ -106,17 +107,22 @@ class LeaseExpirer:
         self._proposed_checkpoints: dict[int, object] = {}  # by lease: the last one that may yet commit
         self._next_checkpoint_at = 0.0
         self._has_last_expiry_failed = False  # if so, the next sweep is delayed
+        self._role_changed = Waker()
         self.renewals = 0  # acknowledged by this member as leader
         self.expired = 0  # leases expired by this member as leader
         peer_calls.register("lease/renew", self._serve_renew)
         peer_calls.register("lease/renew-batch", self._serve_renew_batch)
         peer_calls.register("lease/time-to-live", self._serve_time_to_live)
         member.on_soft_state.append(lambda _: self._sync_role())
+        member.on_soft_state.append(lambda _: self._role_changed.wake())
         self._sync_role()
 
     async def run(self) -> None:
         """Propose the expiry of overdue leases until cancelled."""
         while True:
+            while not self._replica.is_leader:
+                self._sweep_at = inf
+                await self._role_changed.sleep()
             seconds = self._seconds_until_sweep()
             self._sweep_at = self._clock.monotonic() + seconds
             await self._clock.sleep(seconds)
@@ -133,7 +139,9 @@ class LeaseExpirer:
             return 0.0
         if self._checkpoint_queue:  # each page is a proposal, and a burst would crowd out those of clients
             return _SWEEP_SECONDS_MIN
-        if not self._tracked_term or self._has_last_expiry_failed:
+        if not self._tracked_term:  # the TTLs start once a new leader has applied its first entry
+            return _SWEEP_SECONDS / 2
+        if self._has_last_expiry_failed:
             return _SWEEP_SECONDS
         deadline = self._deadlines.next_deadline()
         if deadline is None:

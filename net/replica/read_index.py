@@ -174,6 +174,8 @@ class ReadIndexQueue:
             if started_at + self._retry_seconds <= now:
                 del self._rounds[context]
                 self.overdue_rounds += 1
+        if not (self._waiting or self._requested or self._confirmed):
+            return
         expired = self._take_expired(now)
         self.timed_out_reads += len(expired)
         for done in expired:

@@ -100,6 +100,8 @@ class Authenticator:
         while True:
             await self._clock.sleep(SWEEP_SECONDS)
             self._tokens.sweep()
+            while not self._replica.machine.auth.enabled:  # until then, no token is issued
+                await self.wait_for_change(self.permissions_version)
 
     def token_is_ahead(self, call: Credentials) -> bool:
         """Return whether the caller's token names an entry that this member has not applied yet."""

@@ -127,6 +127,7 @@ class WatchService:
         self._nursery: trio.Nursery | None = None  # while ``run`` runs
         self._streams: dict[_Stream, None] = {}
         self._need_leader: dict[_Stream, None] = {}  # streams opened with hasleader
+        self._stream_opened = Waker()
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
         self.fanout = Fanout(_Stream.wake_sender)
         self._retention = WatchRetention(world, self.hub, limits, member.on_applied)
@@ -170,6 +171,8 @@ class WatchService:
         streams while the member is out of service.
         """
         while True:
+            while not self._streams:
+                await self._stream_opened.sleep()
             await self.world.clock.sleep(self.election_timeout)
             if self.member.leader_id:
                 self._leaderless_checks = 0
@@ -207,6 +210,7 @@ class WatchService:
             # The dispatcher admits such a stream only while there is a leader.
             self._leaderless_checks = 0
         self._streams[stream] = None
+        self._stream_opened.wake()
         try:
             await stream.serve()
         finally:

@@ -764,7 +764,7 @@ def test_overdue_lease_and_lost_expiry_are_reported_as_pending_work() -> None:
 def test_new_leader_starts_the_ttls_once_it_has_applied_the_earlier_terms() -> None:
     async def test(leader: Leader, _: trio.Nursery) -> None:
         leader.enter_next_term(has_caught_up=False)
-        await trio.sleep(4.75)
+        await trio.sleep(4.9)
         leader.replica.machine.applied_term = leader.replica.term
         await trio.sleep(5)
         assert leader.expired_at == {7: 5 + 3 + 1}
