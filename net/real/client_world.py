@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from functools import cache
+from functools import cache, partial
 
 from trio._core._thread_cache import THREAD_CACHE
 
 from ..common.portable import after_fork
 from ..common.warning_limiter import WarningLimiter
 from ..common.work_budget import WorkBudget
-from ..world import CURRENT_WORLD, World
+from ..world import CURRENT_WORLD, PlainIoWaker, World
 from .disk import RealDisk
 from .world import RealClock, RealNetwork, RealRng
 
@@ -62,6 +62,7 @@ def _world_of(name: str, pid: int) -> World:
         rng=RealRng(),
         probe=_NullProbe(),
         environment=os.environ,
+        new_waker=partial(PlainIoWaker, RealClock()),  # unused: only a member needs one
         budget=WorkBudget(RealClock.monotonic),  # unused: the threads of a program share this world
     )
 

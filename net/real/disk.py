@@ -9,7 +9,7 @@ import errno
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -190,11 +190,10 @@ class RealDisk:
     async def offload(self, job: Callable[[], T]) -> T:
         return await self._threads.run(job)
 
-    async def space(self, directory: str) -> DiskSpace | None:
-        usage = await self._threads.run(partial(shutil.disk_usage, self._resolve(directory)))
-        if not usage.total:
-            return None
-        return DiskSpace(usage.total, usage.free)
+    async def spaces(self, *directories: str) -> Sequence[DiskSpace | None]:
+        paths = [self._resolve(directory) for directory in directories]
+        usages = await self._threads.run(lambda: [shutil.disk_usage(path) for path in paths])
+        return [DiskSpace(usage.total, usage.free) if usage.total else None for usage in usages]
 
     def exists(self, path: str) -> bool:
         return os.path.exists(self._resolve(path))

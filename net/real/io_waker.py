@@ -4,7 +4,8 @@ The task waits for one epoll set, which contains:
 
 - the two pollers of ``net.real.poller``, for peers and for clients;
 - an eventfd that the disk thread signals when a write is durable;
-- an eventfd that other tasks signal in ``wake``.
+- an eventfd that other tasks signal in ``wake``;
+- a timer for ``sleep_until``, which costs much less than a cancel scope of Trio.
 
 So a message or a completed fsync costs one iteration of Trio's scheduler, including the step of the core.
 
@@ -17,6 +18,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing
+from math import inf
 from typing import Any, Final
 
 import outcome
@@ -37,7 +39,7 @@ class EpollIoWaker:
 
     def __init__(self) -> None:
         """Open nothing yet, so that a waker that never runs needs no cleanup."""
-        #: The task that is in ``sleep`` and has not been woken.
+        #: The task that is in ``sleep_until`` and has not been woken.
         self.task: trio.lowlevel.Task | None = None
         # Whether that task waits for the epoll set, rather than running a callback.
         self._is_blocked = False
@@ -47,6 +49,8 @@ class EpollIoWaker:
         # The eventfds for ``wake`` and for the disk thread.
         self._wake_eventfd = -1
         self._write_eventfd = -1
+        self._timer: portable.TimerDescriptor  # set by ``run``
+        self._deadline = inf  # of the timer
         # The file and the callback of the write in flight.
         self._write_in_flight: tuple[RealFile, OnPersisted] | None = None
         # The result of that write. The disk thread sets it before it signals ``_write_eventfd``.
@@ -76,11 +80,17 @@ class EpollIoWaker:
             os.close(self._write_eventfd)
 
     def _open_epoll(self, resources: ExitStack) -> None:
-        """Create the epoll set with both eventfds, and with the pollers that no other member has."""
+        """Create the epoll set with the eventfds, the timer, and the pollers that no other member has."""
         self._epoll = resources.enter_context(closing(portable.new_epoll()))
         self._wake_eventfd = portable.new_eventfd()
         resources.callback(os.close, self._wake_eventfd)
-        self._handlers = {self._wake_eventfd: self._on_woken, self._write_eventfd: self._on_written}
+        self._timer = resources.enter_context(closing(portable.TimerDescriptor()))
+        self._deadline = inf
+        self._handlers = {
+            self._wake_eventfd: self._on_woken,
+            self._write_eventfd: self._on_written,
+            self._timer.descriptor: self._on_deadline,
+        }
         resources.callback(self._handlers.clear)
         for descriptor in (self._epoll.fileno(), *self._handlers):
             resources.enter_context(close_number_on_fork(descriptor))
@@ -93,14 +103,17 @@ class EpollIoWaker:
 
     @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
-        """End ``sleep``. A callback that runs within it needs no system call for that."""
+        """End ``sleep_until``. A callback that runs within it needs no system call for that."""
         if self.task is not None:
             self.task = None
             if self._is_blocked:
                 os.write(self._wake_eventfd, _SIGNAL)
 
-    async def sleep(self) -> None:
-        """Serve the sockets and the disk until a callback or another task calls ``wake``."""
+    async def sleep_until(self, deadline: float) -> None:
+        """Serve the sockets and the disk until the deadline, or until a callback or a task calls ``wake``."""
+        if deadline != self._deadline:
+            self._deadline = deadline
+            self._timer.set(deadline)
         self.task = trio.lowlevel.current_task()
         try:
             while self.task is not None:
@@ -119,6 +132,11 @@ class EpollIoWaker:
         """Call the handler of each descriptor that is readable now, without waiting."""
         for descriptor, _ in self._epoll.poll(0, len(self._handlers)):
             self._handlers[descriptor]()
+
+    def _on_deadline(self) -> None:
+        os.read(self._timer.descriptor, len(_SIGNAL))
+        self._deadline = inf
+        self.task = None
 
     def _on_woken(self) -> None:
         os.read(self._wake_eventfd, len(_SIGNAL))

@@ -129,8 +129,8 @@ class SpaceMonitor:
         had_temporary_files = bool(self.temporary_files)
         file_bytes, _ = self._sizes()  # read first, so that a concurrent commit can only lower the result
         try:
-            backend_space = await self._world.disk.space(self._backend_directory)
-            wal_space = await self._world.disk.space(self._wal_directory)
+            directories = (self._backend_directory, self._wal_directory)
+            backend_space, wal_space = await self._world.disk.spaces(*directories)
         except OSError:
             return
         self.backend_space = backend_space
@@ -168,7 +168,7 @@ class SpaceMonitor:
 
     async def require(self, size: int) -> None:
         """Raise ``OSError`` (ENOSPC) unless a temporary file can grow by ``size`` bytes."""
-        space = await self._world.disk.space(self._backend_directory)
+        [space] = await self._world.disk.spaces(self._backend_directory)
         if space is not None and space.free_bytes - size < _reserve(space) // 2:
             problem = (
                 f"the disk has only {space.free_bytes} bytes free, and must hold the snapshot next to the "

@@ -7,10 +7,13 @@ so a rate change reschedules all pending timers.
 
 from __future__ import annotations
 
+from math import inf
 from types import TracebackType
 from typing import Protocol
 
 import trio
+
+from tercet.net.world import PlainIoWaker
 
 from ..engine.engine import Engine, seconds_to_ns
 from .host import Host, Process, Waiter
@@ -209,3 +212,41 @@ class SimClock:
                 seconds = min(seconds, (deadline - self._clock.monotonic_ns()) / 1e9)
             status = None if status._scope.shield else status.parent
         return max(0.0, seconds)
+
+
+class SimIoWaker(PlainIoWaker):
+    """The ``IoWaker`` of one process. Like the real one, it keeps one timer across its sleeps."""
+
+    __slots__ = ("_deadline", "_host_clock", "_process", "_timer")
+
+    def __init__(self, process: Process, clock: HostClock) -> None:
+        super().__init__(SimClock(process, clock))
+        self._process = process
+        self._host_clock = clock
+        self._timer: _Timer | None = None
+        self._deadline = inf  # of that timer
+
+    async def sleep_until(self, deadline: float) -> None:
+        """As in ``IoWaker``."""
+        self._process.check()
+        if deadline != self._deadline:
+            clock = self._host_clock
+            if self._timer is not None:
+                clock.stop_timer(self._timer)
+            self._deadline = deadline
+            self._timer = clock.start_timer(max(1, seconds_to_ns(deadline) - clock.monotonic_ns()), self)
+        await self.sleep()
+
+    def fire(self) -> bool:
+        """Like ``Waiter.fire``."""
+        self._deadline = inf
+        host = self._process.host
+        if self.task is None or not self._process.alive:
+            return False
+        if host.blocked:
+            host.defer(self)
+            return False
+        if host.step_ns:
+            host.stall(host.step_ns)
+        self.wake()
+        return True

@@ -25,7 +25,7 @@ from tercet.net.world import CURRENT_WORLD, MemberObserver, World
 
 from ..engine.engine import Engine
 from ..engine.seeds import SchedulerHook, stream
-from .clock import EPOCH_NS, HostClock, SimClock
+from .clock import EPOCH_NS, HostClock, SimClock, SimIoWaker
 from .compute import SimCompute
 from .disk import SimDisk
 from .disk_port import DiskPort
@@ -174,6 +174,7 @@ class SimWorld:
             environment=self.environment,
             compute=SimCompute(clock, rng.stream("compute")),
             user_code=user_code,
+            new_waker=partial(SimIoWaker, process, host.clock),
             report_bug=user_code.report_bug,
             report_task=lambda event: self._report_task(process, event),
             budget=WorkBudget(clock.monotonic),

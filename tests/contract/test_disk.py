@@ -206,10 +206,10 @@ def test_close_lets_a_started_write_finish_and_rejects_later_calls(machine: Mach
 def test_space_counts_a_written_file_and_needs_an_existing_directory(machine: Machine) -> None:
     async def body(world: World) -> None:
         world.disk.write_atomic(f"{machine.folder}/file", bytes(range(256)) * 256)
-        space = await world.disk.space(machine.folder)
+        [space] = await world.disk.spaces(machine.folder)
         assert space is not None
         assert 0 < space.free_bytes <= space.total_bytes - 65_536
         with pytest.raises(FileNotFoundError):
-            await world.disk.space(f"{machine.folder}/missing")
+            await world.disk.spaces(machine.folder, f"{machine.folder}/missing")
 
     machine.run(body)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from tercet.net.world import World
+from tercet.net.world import PlainIoWaker, World
 
 from tests.support.contract.machines import Machine
 from tests.support.contract.streams import pair
@@ -31,13 +31,44 @@ def test_sleep_lasts_until_another_task_wakes_it(machine: Machine) -> None:
         async def loop() -> None:
             for sleeps in range(1, 4):
                 waker.wake()  # not remembered
-                await waker.sleep()
+                await waker.sleep_until(world.clock.monotonic() + 1000)
                 assert wakes == sleeps
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wake)
             await waker.run(loop)
             nursery.cancel_scope.cancel()
+
+    machine.run(body)
+
+
+@pytest.mark.parametrize("is_fallback", [False, True])
+def test_sleep_ends_at_its_own_deadline(machine: Machine, is_fallback: bool) -> None:
+    async def body(world: World) -> None:
+        clock = world.clock
+        waker = PlainIoWaker(clock) if is_fallback else world.new_waker()
+
+        async def wake_once() -> None:
+            await clock.sleep(0.01)
+            waker.wake()
+
+        async def loop() -> None:
+            nursery.start_soon(wake_once)
+            await waker.sleep_until(clock.monotonic() + 1000)
+            deadline = clock.monotonic() + 0.01
+            await waker.sleep_until(deadline)  # earlier than the previous one
+            assert clock.monotonic() >= deadline - 1e-9
+            await waker.sleep_until(deadline)  # it has passed
+            # A deadline that passes between two sleeps must not end the second one.
+            nursery.start_soon(wake_once)
+            await waker.sleep_until(clock.monotonic() + 0.05)
+            await clock.sleep(0.06)
+            deadline = clock.monotonic() + 0.02
+            await waker.sleep_until(deadline)
+            assert clock.monotonic() >= deadline - 1e-9
+
+        async with trio.open_nursery() as nursery:
+            await waker.run(loop)
 
     machine.run(body)
 
@@ -63,7 +94,7 @@ def test_connections_are_served_before_during_and_after_several_loops(machine: M
                 task_status.started(scope)
                 for _ in range(20 if is_busy else 0):
                     await waker.checkpoint()
-                await waker.sleep()
+                await waker.sleep_until(world.clock.monotonic() + 1000)
 
             with trio.CancelScope() as scope:
                 await waker.run(loop)
@@ -102,7 +133,7 @@ async def _write_twice(world: World, folder: str) -> None:
         assert results == []
         await waker.checkpoint()
         while not results:
-            await waker.sleep()
+            await waker.sleep_until(world.clock.monotonic() + 1000)
         return results[0]
 
     async def loop() -> None:
@@ -126,7 +157,7 @@ def test_an_error_of_the_callback_ends_the_loop(machine: Machine) -> None:
 
         async def loop() -> None:
             waker.start_persist(file, 0, b"ab", done)
-            await waker.sleep()
+            await waker.sleep_until(world.clock.monotonic() + 1000)
 
         with pytest.raises((ValueError, ExceptionGroup)) as raised:
             await waker.run(loop)

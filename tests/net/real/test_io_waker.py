@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,7 @@ async def test_callbacks_run_in_the_waiting_task(tmp_path: Path, how: str, durab
         far.send(b"request")
         waker.start_persist(file, 0, b"record", callback)
         while len(tasks) < 2:
-            await getattr(waker, how)()
+            await (waker.sleep_until(time.monotonic() + 60) if how == "sleep" else waker.checkpoint())
 
     with near, far, trio.fail_after(60):
         async with trio.open_nursery() as nursery:
@@ -75,7 +76,7 @@ async def test_a_cancelled_loop_waits_for_its_write_while_connections_are_served
         waker.start_persist(file, 0, b"record", results.append)
         file.close()
         scope.cancel()
-        await waker.sleep()
+        await waker.sleep_until(time.monotonic() + 1000)
 
     monkeypatch.setattr(portable, "sync_data", sync_data)
     waker = EpollIoWaker()

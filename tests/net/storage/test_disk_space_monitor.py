@@ -37,10 +37,10 @@ class Member:
         self.world: Any = SimpleNamespace(disk=self, clock=trio, environment={}, probe=RecordingProbe())
         self.monitor = SpaceMonitor(self.world, "data", "wal", lambda: self.sizes, quota)
 
-    async def space(self, directory: str) -> DiskSpace | None:
+    async def spaces(self, *directories: str) -> list[DiskSpace | None]:
         self.on_measure()
-        free = self.free[directory]
-        return None if free is None else DiskSpace(8 * RESERVE, free)
+        free_bytes = [self.free[directory] for directory in directories]
+        return [None if free is None else DiskSpace(8 * RESERVE, free) for free in free_bytes]
 
 
 @pytest.mark.parametrize(

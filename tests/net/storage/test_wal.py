@@ -7,6 +7,7 @@ import resource
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -191,9 +192,7 @@ class _FullDisk(RealDisk):
 
 async def test_full_disk_error_is_explained(folder: str) -> None:
     plain = real_world("test", seed=1, log_level="error", environment={})
-    world = World(
-        "test", plain.clock, plain.net, _FullDisk(), plain.rng, plain.probe, {}, budget=plain.budget
-    )
+    world = replace(plain, disk=_FullDisk())
     _FullFile.syncs = 0
     storage, _ = await Storage.open(world, folder, ME, segment_bytes=SMALL)
     await storage.append(None, entries(1, 1))

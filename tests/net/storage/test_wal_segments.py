@@ -15,6 +15,7 @@ import trio
 
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import HEADER_BYTES, Position, encode_record
+from tercet.net.real.world import RealClock
 from tercet.net.storage import wal
 from tercet.net.storage.wal import DirectoryLocked, Recovered, Storage, StorageFailed, failure
 from tercet.net.world import DiskFile, PlainIoWaker
@@ -71,7 +72,7 @@ class Log:
 
     async def start_append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> bool:
         """Wait for the write, if it has started."""
-        waker = PlainIoWaker()
+        waker = PlainIoWaker(RealClock())
         done = trio.Event()
         has_started = self.storage.start_append(waker, hard_state, entries, done.set)
         if has_started:

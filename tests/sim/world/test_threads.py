@@ -91,7 +91,7 @@ def test_commit_on_a_full_disk_reuses_free_pages_unless_they_are_fragmented(
         await backend.commit([("rows", b"a", None)])
         disk = sim.host("a").disk
         disk.capacity = disk.used() + 1_000
-        assert await port.space("/") == (disk.capacity, 1_000)
+        assert await port.spaces("/") == [(disk.capacity, 1_000)]
         if fragmented_percent:
             with pytest.raises(OSError, match="No space"):
                 await backend.commit([("rows", b"c", bytes(50_000))])

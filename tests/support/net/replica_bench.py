@@ -25,7 +25,7 @@ from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.replica.limits import Limits
 from tercet.net.replica.loop import RaftLoop
 from tercet.net.replica.replica import Replica
-from tercet.net.world import Clock, IoWaker, World
+from tercet.net.world import Clock, IoWaker, PlainIoWaker, World
 
 from tests.support.simulated_host import run_in_world
 
@@ -129,6 +129,7 @@ class JumpingClock:
         self.clock = clock
         self.ahead = 0.0
         self.sleep = clock.sleep
+        self.timeout = clock.timeout
 
     def monotonic(self) -> float:
         return self.clock.monotonic() + self.ahead
@@ -142,7 +143,11 @@ class Bench:
     ) -> None:
         self.steps = RecordingProbe()
         self.clock = JumpingClock(world.clock)
-        self.world = world = replace(world, probe=cast("Any", self.steps), clock=cast("Any", self.clock))
+        clock = cast("Any", self.clock)
+        world = replace(
+            world, probe=cast("Any", self.steps), clock=clock, new_waker=lambda: PlainIoWaker(clock)
+        )
+        self.world = world
         self.storage = HeldStorage()
         self.sent = FakeOutbox()
         ids = tuple(range(1, members + 1))
