@@ -3,7 +3,8 @@
 Campaigns (``sim.run``), users' tests (``sim.testbed``) and the project's own tests all build their runs here.
 They differ only in the main function that they pass to ``Simulation.run``.
 
-Invariant: every member is checked from its first step until the end of the run.
+Invariant: every member is checked from its first step until the end of the run. The only exception is a run
+of a user's search, which is repeated with the checks if it fails (``Checkers.skip_members``).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import re
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
+from functools import partial
 from math import inf
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -32,7 +34,14 @@ from .faults.nemesis import OperatorInjector
 from .faults.operator import Operator
 from .faults.sim_nemesis import SimNemesis
 from .recording.coverage_marks import Marks
-from .recording.timeline import ElectionEvent, FaultEvent, RestartEvent, SnapshotEvent, Timeline
+from .recording.timeline import (
+    CheckerNoteEvent,
+    ElectionEvent,
+    FaultEvent,
+    RestartEvent,
+    SnapshotEvent,
+    Timeline,
+)
 from .recording.trace_recorder import Recording
 from .world.checkpoints import delayed_checkpoints
 from .world.clock import EPOCH_NS
@@ -124,8 +133,9 @@ class Simulation:
             self.cluster.on_registered.append(MembershipChecker(self.cluster, self.report).on_start)
         #: Writes the trace, or is None.
         self.recording = None if trace is None else Recording(self.cluster, trace)
+        note = partial(self.timeline.note, event_type=CheckerNoteEvent)
         #: Observe every step of the members, and the calls of their clients.
-        self.checkers = Checkers(self.cluster, self.timeline.note, probes=probes, hypothetical=hypothetical)
+        self.checkers = Checkers(self.cluster, note, probes=probes, hypothetical=hypothetical)
         #: Performs the administrative faults, such as membership changes.
         self.operator = Operator(self.sim, self.cluster, SimFaultAtlas(self.sim, self.cluster))
         #: Injects faults.

@@ -86,6 +86,7 @@ class _RunRequest(NamedTuple):
     plan: TestPlan  # ``SET_UP_PLAN`` runs the set-up instead of the test
     has_trace: bool
     records_calls: bool
+    checks_members: bool
     generated_arguments: bytes  # the pickled arguments from ``@given``
     unsafe_sites: set[str]  # see ``Preemptor``
     stop_at: float  # see ``Kernel``; all processes of a machine share that clock
@@ -215,6 +216,7 @@ class ForkingRunner(Runner):
             plan=plan,
             has_trace=False,
             records_calls=False,
+            checks_members=self.checks_members,
             generated_arguments=self._pickle_generated_arguments(),
             # These are the lines at which a preemption has hung an earlier run. The child must avoid them.
             unsafe_sites=Preemptor.unsafe_sites,
@@ -329,6 +331,7 @@ class ForkingRunner(Runner):
         # The request lists the lines at which preempting a thread has hung an earlier run. Avoid them.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         self.stop_at = request.stop_at
+        self.checks_members = request.checks_members
         outcome = self._run_for_request(request)
         # Later children start from the world that the set-up has left, and reuse this run's new imports.
         saved_world = self._saved_world if request.plan == SET_UP_PLAN else None

@@ -226,13 +226,12 @@ class DurabilityChecker:
         process = host.process
         due = host.stalled_until
 
-        def act_if_alive(_: object) -> bool:
+        def act_if_alive() -> None:
             has_lived_until_due = process is not None and (process.ended is None or process.ended >= due)
             if has_lived_until_due:
                 act()
-            return False
 
-        self._sim.engine.at(due, act_if_alive)
+        self._sim.engine.observe_at(due, act_if_alive)
 
     def _check_promise(self, name: str, promise: _Promise) -> None:
         """Record a promise for the next restart, and check that a power cut would keep it now."""

@@ -29,6 +29,7 @@ from ..cluster import Cluster, SimMember, StepListener
 from ..common.violation import Violation
 from ..faults.divergence import FalseAlarmChecker
 from ..world.host import Process
+from ..world.network import no_tap
 from .driver_rules import DriverChecker
 from .durability import DurabilityChecker, MessageTap
 from .evaluation import EvaluationChecker
@@ -309,6 +310,15 @@ class Checkers:
         self.finish()
         self._frozen = not self.failed
         return self._frozen
+
+    def skip_members(self) -> None:
+        """Do not follow the steps of any member. Call this before the run, which it does not change.
+
+        The wrappers of ``observing`` stay. They are cheap, and their frames decide where threads that call a
+        client are preempted.
+        """
+        self._cluster.on_registered.remove(self._register)
+        self._cluster.sim.network.tap = no_tap
 
     def detach(self) -> None:
         """Observe the members no longer, so that they may contradict their past. Call ``freeze`` first."""

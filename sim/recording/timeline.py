@@ -169,6 +169,10 @@ class LostWriteEvent(NoteEvent, kw_only=True):
     kind = "lost"
 
 
+class CheckerNoteEvent(NoteEvent, kw_only=True):
+    """A note of the checkers. A run without them lacks it, and is otherwise the same."""
+
+
 class ErrorEvent(NoteEvent, kw_only=True):
     """A program has failed, or a member has logged an error."""
 
@@ -596,6 +600,7 @@ TimelineEvent: TypeAlias = (
     | TaskLogEvent
     | ExitEvent
     | LostWriteEvent
+    | CheckerNoteEvent
     | ErrorEvent
     | PanicEvent
     | ViolationEvent

@@ -20,8 +20,8 @@ from tercet.net.statemachine.base import StateMachine
 
 from ..faults.catalog import Fault
 from ..host_os.isolation.watchdog import ProgramHung, RunStopped
-from ..host_os.preemption import Preemption, Preemptor
-from ..recording.timeline import FaultEvent, NoteEvent, TaskLogEvent, TimelineEvent
+from ..host_os.preemption import Preempt, Preemption, Preemptor
+from ..recording.timeline import CheckerNoteEvent, FaultEvent, NoteEvent, TaskLogEvent, TimelineEvent
 from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import SentRequests
 from ..testbed.world import SimulatedWorld, WorldControl
@@ -130,6 +130,7 @@ def _behavior(run: SimulationResult) -> object:
     timeline = [
         replace(event, thread="", text=_ID.sub("", event.text)) if isinstance(event, NoteEvent) else event
         for event in run.timeline
+        if not isinstance(event, CheckerNoteEvent)
     ]
     operations = [(io.at, io.host, io.event, io.peer) for io in run.activity]
     return run.error is None, run.seconds, timeline, operations
@@ -232,9 +233,14 @@ def retry_if_preemption_hangs(plan: TestPlan, run: Callable[[], SimulationResult
 
 
 def create_world(
-    config: WorldConfig, plan: TestPlan, trace: Callable[[bytes], None] | None
+    config: WorldConfig, plan: TestPlan, trace: Callable[[bytes], None] | None, *, checks_members: bool = True
 ) -> SimulatedWorld:
-    """Return the world for one run. ``trace`` receives the binary trace of its members, if it is not None."""
+    """Return the world for one run.
+
+    Args:
+        trace: Receives the binary trace of its members, if it is not None.
+        checks_members: False omits the checks of the members' steps, unless that could change the run.
+    """
     world = SimulatedWorld(
         plan.seed,
         members=config.members,
@@ -254,6 +260,9 @@ def create_world(
     # create.
     control.accept_generated_schedule()
     control.exempt(config.exempt_hosts)
+    # Preemptions inside Python code end after a fixed number of calls, which include those of the checkers.
+    if not checks_members and Preempt.CODE not in plan.preempt:
+        control.skip_member_checks()
     control.kernel.preemptor.longest_stall_seconds = config.longest_fault_seconds
     return world
 

@@ -46,8 +46,8 @@ def unix_port(path: str) -> int:
     return 1 << 31 | crc32(path.encode(errors="surrogateescape"))
 
 
-def _no_tap(process: Process, port: int) -> None:
-    return None
+def no_tap(process: Process, port: int) -> None:
+    """The default of ``tap``, which observes no connection."""
 
 
 class SimNetwork:
@@ -62,7 +62,7 @@ class SimNetwork:
         self.services: dict[str, tuple[tuple[str, int], ...]] = {}
         #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
         #: None.
-        self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
+        self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = no_tap
         #: Called with the client's and the server's end of each new connection.
         self.on_connect: Callable[[Endpoint, Endpoint], None] | None = None
         #: Called when a connection is refused because no socket is bound to its address.

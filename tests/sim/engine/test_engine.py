@@ -173,6 +173,27 @@ def test_digest_distinguishes_runs() -> None:
     assert len({digest(5, 7), digest(6, 7), digest(5, 8)}) == 3
 
 
+def test_observations_keep_their_place_among_events_without_changing_digest() -> None:
+    def run(*, observes: bool) -> tuple[list[str], str]:
+        engine = Engine(1)
+        order: list[str] = []
+
+        async def main() -> None:
+            engine.at(5, order.append, "before")
+            if observes:
+                engine.observe_at(5, lambda: order.append("first"))
+                engine.observe_at(5, lambda: order.append("second"))
+                engine.observe_at(3, lambda: order.append(f"at {engine.now}"))
+            engine.at(5, order.append, "after")
+            await engine.sleep(1)
+
+        engine.run(main)
+        return order, engine.digest
+
+    _, digest = run(observes=False)
+    assert run(observes=True) == (["at 3", "before", "first", "second", "after"], digest)
+
+
 def test_full_log_stores_records_without_changing_digest() -> None:
     def run(full_log: bool) -> Engine:
         engine = Engine(0, full_log=full_log)

@@ -1,0 +1,7 @@
+"""The configuration that the tests and the examples share."""
+
+import os
+
+# A user's search checks the members only after a run has failed. Tercet's own tests check them in every run,
+# also in the pytest processes that they start.
+os.environ["TERCET_CHECK_MEMBERS"] = "1"
