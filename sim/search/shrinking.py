@@ -169,9 +169,14 @@ class _Shrinker:
         self.smallest = failure
         self._reproduce = reproduce
         self._on_smaller = on_smaller
+        self._tried_plans = {failure.plan}
 
     def _adopt_if_failing(self, plan: TestPlan) -> bool:
         """Run a plan, and return whether it was adopted: it fails in the same way, and is no larger."""
+        # Several passes may propose the same plan. If it was adopted, ``smallest`` is at least as small.
+        if plan in self._tried_plans:
+            return False
+        self._tried_plans.add(plan)
         result = self._reproduce(plan)
         if result is None:
             return False
@@ -208,6 +213,7 @@ class _Shrinker:
         without_preemptions = replace(failure.plan, preempt=Preempt.NEVER)
         if not failure.preemptions:  # none has fired, so the run would be the same
             self.smallest = replace(failure, plan=without_preemptions)
+            self._tried_plans.add(without_preemptions)
             return
         fails_without_preemptions = self._adopt_if_failing(without_preemptions)
         if not fails_without_preemptions:

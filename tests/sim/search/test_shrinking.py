@@ -94,6 +94,26 @@ def test_partition_becomes_the_smallest_cut_that_the_test_allows(
     assert str(shrink(run, run(read_plan(failing[0])), kinds=kinds).plan) == expected
 
 
+@pytest.mark.parametrize("options", ["", "preempt=calls,", "pct,posix,"])
+def test_no_plan_is_run_twice(options: str) -> None:
+    plans = []
+
+    def run(plan: TestPlan) -> SimulationResult:
+        plans.append(plan)
+        return result_of(plan, fails=any(fault.duration >= 8350 for fault in plan.schedule))
+
+    shrunk = shrink(run, run(read_plan(f"0,{options}pause@0+9000:a,pause@0+500:b"))).plan
+    assert str(shrunk) == "0,pause@0+8400:a"
+    assert len(set(plans)) == len(plans)
+
+
+def test_fault_that_only_changes_the_order_of_tasks_gives_way_to_another_seed() -> None:
+    def run(plan: TestPlan) -> SimulationResult:
+        return result_of(plan, fails=bool(plan.schedule) or plan.seed == 2)
+
+    assert str(shrink(run, run(read_plan("0,kill@0+20:a"))).plan) == "2"
+
+
 def test_shorter_fault_does_not_justify_more_preemptions() -> None:
     original = read_plan("0,preempt=calls,pause@0+900:a")
 
