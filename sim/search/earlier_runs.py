@@ -95,7 +95,7 @@ def _passes_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) ->
     with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
         private_directories = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
         # Without ``--runxfail``, pytest would exit with 0 after an expected failure.
-        replay_options = [f"--tercet-replay={plan}", "--runxfail"]
+        replay_options = [f"--tercet-replay={plan}", "--runxfail", "--tb=no"]
         return _passes_with_each_hash_seed([*pytest_command, *private_directories, *replay_options])
 
 
