@@ -13,7 +13,7 @@ from __future__ import annotations
 import gc
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import cache, partial, wraps
 from itertools import chain, islice
 from math import ceil, inf
@@ -43,7 +43,6 @@ from .distinct_failures import DistinctFailures, error_signature
 from .fault_lengths import choose_fault_lengths
 from .hypothesis_calls import (
     draw_integer,
-    freeze_heap,
     outside_current_example,
     target_coverage,
     target_scores,
@@ -84,21 +83,6 @@ class _Verdict(NamedTuple):
     scores: dict[str, float]  # for ``hypothesis.target``, by label
     coverage: frozenset[str]
     failure: SimulationResult | None
-
-
-@contextmanager
-def _frozen_heap() -> Iterator[None]:
-    """Exempt the existing objects from garbage collection in the body.
-
-    Every few runs cause a full collection, which would spend most of its time on the imported modules.
-    """
-    freeze_heap()
-    try:
-        yield
-    finally:
-        # Otherwise the next search would freeze this one's garbage, and a session would grow without bound.
-        gc.collect()
-        gc.unfreeze()
 
 
 class Search:
@@ -200,7 +184,6 @@ class Search:
             runs_left = min(runs_left, self._summary.points.count_not_made()) + self._seeds_left
         return Outlook(round(runs_left), *self._summary.points.count_main_faults())
 
-    @_frozen_heap()
     def run_with_hypothesis(
         self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
     ) -> SimulationResult | None:
