@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from os import close, listdir, lseek, read  # a test may have mocked the names in ``os`` and ``time``
+from os import close, listdir, lseek, read, stat  # a test may have mocked the names in ``os`` and ``time``
 from os import open as open_descriptor
 from threading import get_native_id
 from time import monotonic, sleep
@@ -148,6 +148,8 @@ class NativeThreads:
         self._unchecked_releases: deque[tuple[Any, str]] = deque(maxlen=_RELEASES_MAX)
         #: The threads of earlier runs are awaited, but not reported. Another test may have left them.
         self._native_ids_before_run = _native_ids()
+        #: Those of all threads when ``_has_only_python_threads`` last listed them.
+        self._listed_ids = self._native_ids_before_run
         self._turns_at_last_scan = 0
         self._next_scan_ns = 0
 
@@ -173,7 +175,7 @@ class NativeThreads:
     def wait_until_idle(self) -> None:
         """Block in real time while a native thread is busy, unless it has been overtaken."""
         with harness():
-            if not _scan_native_threads():
+            if self._has_only_python_threads() or not _scan_native_threads():
                 return
             while True:
                 awaited = self._scan_for_awaited_threads()
@@ -186,6 +188,16 @@ class NativeThreads:
                 sleep(_POLL_SECONDS)
                 for thread in awaited:
                     thread.waited_seconds_by_state[thread.state] += monotonic() - started_at
+
+    def _has_only_python_threads(self) -> bool:
+        """Return True if no native thread exists. Counting the threads is much faster than listing them."""
+        python_ids = _ids_of_python_threads()
+        if _count_threads() != len(python_ids):
+            return False
+        # Equal numbers alone prove nothing: Python may still list a thread that has ended.
+        if self._listed_ids != python_ids:
+            self._listed_ids = _native_ids()
+        return self._listed_ids == python_ids
 
     def _scan_for_awaited_threads(self) -> list[_Thread]:
         """Return the threads for which the clock must wait now, and record those that it overtakes."""
@@ -286,21 +298,27 @@ def _native_ids() -> set[int]:
         return set()
 
 
+def _count_threads() -> int:
+    """Return the number of threads of the real process, or 0 if it is unknown."""
+    try:
+        return stat("/proc/self/task").st_nlink - 2  # a directory has two links, and one per subdirectory
+    except OSError:  # this is not Linux
+        return 0
+
+
 def _scan_native_threads() -> list[_Thread]:
     """Return the native threads that any run has started, with their current states."""
-    _update_thread_table(_ids_of_threads_not_started_by_python())
+    _update_thread_table(_native_ids() - _ids_of_python_threads())
     threads = [thread for thread in _threads.values() if thread is not None]
     for thread in threads:
         thread.read_state()
     return threads
 
 
-def _ids_of_threads_not_started_by_python() -> set[int]:
-    native_ids = _native_ids()
-    for thread in list(vars(threading)["_active"].values()):
-        if _is_python_thread(thread):
-            native_ids.discard(thread.native_id)
-    return native_ids
+def _ids_of_python_threads() -> set[int]:
+    """Return the IDs in Linux of the threads that Python has started."""
+    threads = list(vars(threading)["_active"].values())
+    return {thread.native_id for thread in threads if _is_python_thread(thread)}
 
 
 def _update_thread_table(native_ids: set[int]) -> None:
