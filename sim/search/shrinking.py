@@ -237,6 +237,10 @@ class _Shrinker:
         This takes several runs for each fault or preemption, so it stops if the run has many preemptions.
         """
         while len(self.smallest.preemptions) <= _PREEMPTIONS_TO_VARY_MAX:
+            # Another seed can replace the last fault only if the bug is a race that needs none. That is too
+            # rare to spend the slow runs of a cluster on it.
+            if self.smallest.has_members and len(self.smallest.plan.schedule) == 1:
+                break
             has_shrunk = self._adopt_first_failing_variant(_variants_with_one_fault_fewer)
             if not has_shrunk:
                 break

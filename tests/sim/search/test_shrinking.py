@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import tercet
 from tercet.sim.faults.catalog import KINDS
@@ -107,11 +108,13 @@ def test_no_plan_is_run_twice(options: str) -> None:
     assert len(set(plans)) == len(plans)
 
 
-def test_fault_that_only_changes_the_order_of_tasks_gives_way_to_another_seed() -> None:
+@pytest.mark.parametrize(("has_members", "expected"), [(False, "2"), (True, "0,kill@0+20:a")])
+def test_another_seed_replaces_the_last_fault_only_without_members(has_members: bool, expected: str) -> None:
     def run(plan: TestPlan) -> SimulationResult:
-        return result_of(plan, fails=bool(plan.schedule) or plan.seed == 2)
+        result = result_of(plan, fails=bool(plan.schedule) or plan.seed == 2)
+        return replace(result, has_members=has_members)
 
-    assert str(shrink(run, run(read_plan("0,kill@0+20:a"))).plan) == "2"
+    assert str(shrink(run, run(read_plan("0,kill@0+20:a"))).plan) == expected
 
 
 def test_shorter_fault_does_not_justify_more_preemptions() -> None:
