@@ -40,6 +40,7 @@ class FastScheduler:
         self._has_hook = has_hook  # a ``SchedulerHook``, which must see every batch
         self._current_time = runner.clock.current_time
         self._instruments = runner.instruments
+        self._instruments_by_hook = getattr(runner.instruments, "data", runner.instruments)  # a plain dict
         self.next_deadline: Callable[[], float] = runner.deadlines.next_deadline
         self._ready = runner.runq
         self._deadlines = runner.deadlines
@@ -84,8 +85,10 @@ class FastScheduler:
             if len(ready) == 1 and not self._has_hook:
                 self._step(ready.popleft())
             elif ready:
-                batch = sorted(ready, key=_creation_order)
+                batch = list(ready)
                 ready.clear()
+                if len(batch) > 1:
+                    batch.sort(key=_creation_order)
                 _trio_run._r.shuffle(batch)
                 while batch:
                     self._step(batch.pop())
@@ -96,9 +99,8 @@ class FastScheduler:
     def _step(self, task: Any) -> None:
         """Resume one task until it waits, yields or ends, exactly as Trio's ``unrolled_run`` would."""
         self._context.task = task
-        instruments = self._instruments
-        if "before_task_step" in instruments:
-            instruments.call("before_task_step", task)
+        if "before_task_step" in self._instruments_by_hook:
+            self._instruments.call("before_task_step", task)
         send = task._next_send_fn
         value = task._next_send
         task._next_send_fn = None
@@ -127,8 +129,8 @@ class FastScheduler:
                 misuse = TypeError(f"a Trio task yielded a non-Trio object: {trap!r}")
                 self._runner.reschedule(task, misuse)
                 task._next_send_fn = task.coro.throw
-        if "after_task_step" in instruments:
-            instruments.call("after_task_step", task)
+        if "after_task_step" in self._instruments_by_hook:
+            self._instruments.call("after_task_step", task)
         del self._context.task
 
 
