@@ -41,6 +41,29 @@ def test_failure_that_needs_an_earlier_test_is_reported_as_leaked_state(
     assert "1 failed, 1 passed" in output
 
 
+FAILS = """
+import os, pytest, tercet
+
+@pytest.fixture
+def counted():
+    with open("pids", "a") as file:
+        print(os.getpid(), file=file)
+
+@tercet.simulate(faults="none", seeds=0)
+async def test_fails(world, counted):
+    assert False
+"""
+
+
+@pytest.mark.costly
+def test_check_for_leaked_state_makes_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    (tmp_path / "test_a.py").write_text(FAILS)
+    assert "Fails without any injected fault" in run_pytest(tmp_path)
+    pids = (tmp_path / "pids").read_text().split()
+    assert len([pid for pid in pids if pid != pids[0]]) == 1
+
+
 ORDER = """
 import tercet
 
