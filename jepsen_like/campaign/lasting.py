@@ -285,7 +285,7 @@ def _unfit_member(kind: str, amount: int, rng: random.Random, members: tuple[str
 
 
 def _unfit_follower(kinds: Mapping[str, int], rng: random.Random, members: tuple[str, ...]) -> Conditions:
-    """A follower has one of these kinds of fault, with its amount. It still hears from the leader."""
+    """A follower has one of these kinds of fault, with its amount. It still receives heartbeats."""
     kind = rng.choice(list(kinds))
     return _with_framework(
         Conditions(
@@ -328,7 +328,7 @@ def _after_change(conditions: Conditions, change: Fault, seconds: float, **check
 
 
 def _hung_voter(rng: random.Random, members: tuple[str, ...]) -> Conditions:
-    """An empty node asks to replace an absent member. That returns, and is needed, because disks hang."""
+    """An empty node tries to replace an absent member. That returns, and is needed, because disks hang."""
     absent = members[-1]
     hung = members[1 : (len(members) + 1) // 2]
     hangs_at_ms = 2000 + round(1000 * _ABSENT_SECONDS)

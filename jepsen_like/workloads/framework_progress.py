@@ -54,7 +54,7 @@ _SLOTS: Final = 20  # more than all jobs together
 
 
 class FrameworkBounds(msgspec.Struct, frozen=True, kw_only=True):
-    """What the nodes must achieve while a fault lasts.
+    """The progress that the nodes must make while a fault lasts.
 
     Attributes:
         gap_seconds: The longest time in which an operation or a task may make no progress.
@@ -74,7 +74,7 @@ class FrameworkBounds(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Deliveries(StateMachine):
-    """The jobs of the nodes. The value tells whether a job is endless."""
+    """The jobs of the nodes. The value is true for an endless job."""
 
     jobs: JobTable[str, bool] = job_options(max_attempts=1000, backoff=0.1, max_backoff=0.1)
     steps: int = 0

@@ -732,7 +732,7 @@ class Peers:
                     pings.send()
 
     def _count_if_blocked(self, peer: Peer, now: float) -> None:
-        # With a wrong MTU, one large proposal blocks all later ones, while small messages pass beside it.
+        # With a wrong MTU, one large proposal blocks all later ones, while the other connection works.
         priority = peer.priority_pings
         is_blocked = priority is not None and now - priority.alive_at < self._idle_seconds / 2
         if is_blocked and peer.member_id == self._replica.leader_id:

@@ -323,7 +323,7 @@ class Operator(Generic[HostsT, ClusterT]):
             added = await self._add_member(client, self._new_name(), learner=False)
 
     async def run_second_node(self: SimOperator, client: RpcClient, task: Task) -> None:
-        """Let an empty node on this host ask to replace the target, until the fault ends."""
+        """Let an empty node on this host try to replace the target, until the fault ends."""
         peers = {name: read_url(self.cluster.peer_url(name)).authority for name in self.cluster.peers}
         peers[task.target] = client.world.name
 
