@@ -395,12 +395,17 @@ class Fitness:
         return report is not None and (report.delay_ms >= self._stall_ms or report.has_link_problem)
 
     def _find_lagging_peers(self, state: RaftState) -> list[int]:
-        """Return the members that lack entries which were committed long ago. They are never a quorum."""
+        """Return the members that lack old or truncated entries. They are never a quorum."""
         # A new leader knows of no entry that a follower has, until that follower has stored its no-op.
         has_led_long = self._now_ms - self._leads_since_ms >= self._stall_ms
-        if not has_led_long or state.log.term_at(state.commit_index) != state.current_term:
+        has_committed = state.log.term_at(state.commit_index) == state.current_term
+        if state.leadership is None or not (has_led_long and has_committed):
             return []
-        return self.pace.lagging(state)
+        # A member that needs one snapshot after another is never far behind. But a snapshot has no results,
+        # so each write of its clients times out.
+        base_index = state.log.base_index
+        needs_snapshot = [peer.node_id for peer in state.leadership.progress if peer.match_index < base_index]
+        return [*self.pace.lagging(state), *needs_snapshot]
 
     def _update_quorum_delay(self, state: RaftState) -> None:
         """Derive the quorum delay from the reports. It keeps its value while no quorum reports."""

@@ -100,6 +100,15 @@ def test_unfit_member_must_not_stop_the_others(mutation: str, name: str, seed: i
 
 
 @pytest.mark.costly
+def test_tasks_leave_a_member_that_needs_one_snapshot_after_another() -> None:
+    """Each snapshot waits for a reverse connection, and the leader truncates its log meanwhile."""
+    plan = Plan(seed=2078, seconds=29.0, clients=2, workloads=("register",), lasting="blocked-direction")
+    outcome, record = run_plan(msgspec.structs.replace(plan, pause_ms=2500))
+    assert outcome.verdict == "valid", outcome.reason
+    assert sum(line[2] == "applied snapshot" for line in record.result.logs["n1"]) > 3
+
+
+@pytest.mark.costly
 def test_bounds_end_when_another_fault_begins() -> None:
     plan = lasting_plan("slow-backend")
     outcome, _ = run_plan(msgspec.structs.replace(plan, schedule=(Fault(2000, "power-cut-all", 5000),)))
