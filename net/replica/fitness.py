@@ -178,6 +178,7 @@ class Fitness:
         self._unapplied: deque[tuple[int, int]] = deque()  # commit indexes, each with the time of its tick
         self._delays_ms: dict[Problem, int] = {}  # at the last tick; short ones are omitted
         self._peak_ms = 0  # the longest recent one
+        self._peak_problem = Problem.BEHIND  # its cause
         self._peak_until_ms = 0
         self._delay_ms = 0
         self._quorum_delay_ms = 0
@@ -248,6 +249,7 @@ class Fitness:
             self._peak_ms = 0
         if 2 * longest_ms > self._peak_ms:  # a similar delay confirms the peak
             self._peak_ms = max(self._peak_ms, longest_ms)
+            self._peak_problem = max(self._delays_ms, key=self._delays_ms.__getitem__)
             self._peak_until_ms = now_ms + _MEMORY_TIMEOUTS * self._timeout_ms
 
     def _apply_delay_ms(self, state: RaftState) -> int:
@@ -341,6 +343,8 @@ class Fitness:
         for problem, delay_ms in self._delays_ms.items():
             if delay_ms >= self._stall_ms:
                 return problem
+        if self._link_problem is Problem.LAGGING and self._peak_ms:
+            return self._peak_problem  # a slow disk also lags between two writes, and its links are fine
         return Problem.REPLICATION if self._abstains_until_ms else self._link_problem
 
     def _is_slower_than(self, other_delay_ms: int) -> bool:
