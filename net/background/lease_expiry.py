@@ -120,7 +120,7 @@ class LeaseExpirer:
     async def run(self) -> None:
         """Propose the expiry of overdue leases until cancelled."""
         while True:
-            while not self._replica.is_leader:
+            while not (self._tracked_term or self._replica.is_leader):
                 self._sweep_at = inf
                 await self._role_changed.sleep()
             seconds = self._seconds_until_sweep()
