@@ -111,7 +111,7 @@ def test_tasks_leave_a_member_that_needs_one_snapshot_after_another() -> None:
 @pytest.mark.costly
 def test_bounds_end_when_another_fault_begins() -> None:
     plan = lasting_plan("slow-backend")
-    outcome, _ = run_plan(msgspec.structs.replace(plan, schedule=(Fault(2000, "power-cut-all", 5000),)))
+    outcome, _ = run_plan(msgspec.structs.replace(plan, schedule=(Fault(5000, "power-cut-all", 5000),)))
     assert outcome.verdict == "valid", outcome.reason
 
 

@@ -33,7 +33,9 @@ EXEMPT = {
     "Attempt.is_held": "It only raises TypeError.",
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
+    "LeaderHandle.plain_handle": "Only the writes of Client call it.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",
+    "LockHandle.plain_handle": "Only the writes of Client call it.",
     "Transaction.commit": "Only Client.transaction calls it.",
 }
 #: The workloads that use the public client. A run has those of one row.

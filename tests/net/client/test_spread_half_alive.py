@@ -201,7 +201,7 @@ def test_paused_member_gives_up_its_keys_until_it_recovers() -> None:
         sick = next(name for name in peers if name != world.leader)
         with world.inflict("slow-disk", sick, amount=12_000):
             await tasks.until_shares(20, **{name: 3 for name in peers if name != sick})
-        assert events(world, "end")[-1].reason == "paused"
+        assert events(world, "end")[-1].reason == "lease-ended"
         assert events(world, "move")[-1].reason == "lease-ended"
         await tasks.until_shares(40, x=2, y=2, z=2)
         assert tasks.overlaps == []

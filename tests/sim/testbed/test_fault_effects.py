@@ -20,6 +20,7 @@ FOR_CAMPAIGNS = {
     "expire-tokens",
     "revoke-permission",
     "leave",
+    "same-name",
     "bad-row",
     "faulty-check",
 }

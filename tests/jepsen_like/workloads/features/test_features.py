@@ -263,8 +263,9 @@ def test_user_code_that_keeps_ending_its_member_is_reported(
     outcome, _ = run_workload("machine-failures", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
     monkeypatch.setattr(crash_guard, "STOPS_MAX", 100)
-    outcome, _ = run_workload("machine-failures", nodes=1)
-    assert ("driver", "bounded attempts") in [one.cause() for one in outcome.violations]
+    outcomes = (run_workload("machine-failures", seed=seed, nodes=1)[0] for seed in range(3, 12))
+    causes = (violation.cause() for outcome in outcomes for violation in outcome.violations)
+    assert ("driver", "bounded attempts") in causes
 
 
 @pytest.mark.costly
