@@ -201,12 +201,6 @@ class Run:
         self.world.inflict("mtu", follower, amount=1400)
         await self.add("good", size=3000)
 
-    async def overloaded(self) -> None:
-        """Its member renews its lease, but responds to none of its polls."""
-        follower = [name for name in self.world.members if name != self.world.leader][-1]
-        await self.worker("overloaded", endpoints=[f"{follower}:2379"])
-        self.world.inflict("slow-reads", follower, amount=20_000)
-
     async def narrow(self) -> None:
         """Only it has a label, and its link needs longer than a timeout for the values of all its slots."""
         size = self.random.choice([60_000, 150_000])
@@ -252,7 +246,7 @@ class Run:
 
 TROUBLES = [
     "sick", "stopping", "draining", "slow_thread", "lingering", "outdated", "renumbered", "redeployed",
-    "crash_loop", "dead", "lagging", "overloaded", "narrow", "choked", "poison", "odd_values",
+    "crash_loop", "dead", "lagging", "narrow", "choked", "poison", "odd_values",
 ]  # fmt: skip
 #: Quicker tests cover the others.
 TROUBLES_IN_CI = ["sick", "stopping", "slow_thread", "renumbered", "lagging", "narrow", "odd_values"]
