@@ -331,7 +331,9 @@ def _hung_voter(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     """An empty node tries to replace an absent member. That returns, and is needed, because disks hang."""
     absent = members[-1]
     hung = members[1 : (len(members) + 1) // 2]
-    hangs_at_ms = 2000 + round(1000 * _ABSENT_SECONDS)
+    # The compactor replaces a file after 16 and after 30 s. With a hung disk, that blocks the whole simulated
+    # host, which then no longer confirms the leader. So the disks hang between these times.
+    hangs_at_ms = 8000 + round(1000 * _ABSENT_SECONDS)
     returns_at_ms = hangs_at_ms + rng.randint(3000, 5000)
     faults = [
         _lead_by_first(members),
