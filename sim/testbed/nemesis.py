@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from tercet.net.common.task_events import CURRENT_TASK
@@ -41,8 +42,11 @@ class Sender(NamedTuple):
     is_task: bool  # it belongs to a task of ``spread`` or ``work``
 
 
-class HostIo(NamedTuple):
-    """An operation of a program: one of ``IO_EVENTS``, at virtual seconds since the test started."""
+class HostIo(Struct, frozen=True, gc=False):
+    """An operation of a program: one of ``IO_EVENTS``, at virtual seconds since the test started.
+
+    A search keeps tens of thousands for each run. They form no cycles, so the garbage collector skips them.
+    """
 
     at: float
     host: str
@@ -220,7 +224,7 @@ class TestbedNemesis(ComposingNemesis):
         is_of_member = not peer or IS_IN_MEMBER.get() or host in self._cluster.names
         io = HostIo(self.timeline.now(), host, event, peer, is_datagram, is_of_member=is_of_member)
         if self.records_senders and event == "send" and not is_of_member:
-            io = io._replace(line=responsible_line(self.kernel), sender=self._sender())
+            io = replace(io, line=responsible_line(self.kernel), sender=self._sender())
         self._record_io(io)
         self.on_event(host, event, peer)
         if event == "send" and self._active:
@@ -234,7 +238,7 @@ class TestbedNemesis(ComposingNemesis):
         host = caller.host.name
         io = HostIo(self.timeline.now(), host, event, peer=host, is_datagram=False)
         if self.records_senders and event == "call":
-            io = io._replace(line=responsible_line(self.kernel), sender=self._sender())
+            io = replace(io, line=responsible_line(self.kernel), sender=self._sender())
         self._record_io(io)
         for fault in self._take_due(host, event, peer="") if event in self._triggers.events else ():
             method = describe_call(path, request, response=None).pattern
