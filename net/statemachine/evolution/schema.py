@@ -10,6 +10,7 @@ alternatives (``shape``).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Final, TypeAlias
 
 import msgspec
@@ -56,7 +57,7 @@ class Contents(msgspec.Struct, array_like=True):
     table_bytes: dict[str, int] = {}  # by ``Stored.row``: the approximate size of each table as a dict
 
 
-class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
+class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
     """The version and the types of a class. Classes with equal schemas can serve the same state.
 
     Only the active schema has the attributes from ``stored`` to ``conversions_of``, which take no part in
@@ -82,7 +83,15 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     results: dict[str, Shape] = {}
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Schema) and self._declared_attributes() == other._declared_attributes()
+        if not isinstance(other, Schema):
+            return False
+        # The leader compares many schemas at each poll, and one job table alone adds hundreds of objects.
+        # Equal schemas also have equal bytes, unless a class has changed the order of its fields.
+        return self._encoded == other._encoded or self._declared_attributes() == other._declared_attributes()
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        return msgspec.msgpack.encode(self._declared_attributes())
 
     def _declared_attributes(self) -> tuple[object, ...]:
         """Return the attributes that come from the class, and not from the history of the stored state."""
