@@ -863,12 +863,15 @@ def connected_pair(
     client_address, server_address = addresses
     client_end = Endpoint(client, client_address, server_address)
     server_end = Endpoint(server, server_address, client_address)
-    proxy = forward.proxy
-    if proxy is None:
-        to_server = Pipe(engine, forward, back, client_end, server_end)
-    else:
-        to_server = proxy.open(engine, back, client_end, server_end)
-    to_client = Pipe(engine, back, forward, server_end, client_end)
+    to_server = _open_pipe(engine, forward, back, client_end, server_end)
+    to_client = _open_pipe(engine, back, forward, server_end, client_end)
     client_end.attach(to_client, to_server)
     server_end.attach(to_server, to_client)
     return client_end, server_end
+
+
+def _open_pipe(engine: Engine, link: Link, back: Link, sender: Endpoint, receiver: Endpoint) -> Pipe:
+    if link.proxy is None:
+        return Pipe(engine, link, back, sender, receiver)
+    proxied: Pipe = link.proxy.open(engine, back, sender, receiver)
+    return proxied

@@ -7,6 +7,7 @@ proposal is a client request that must not execute twice, so it is never duplica
 
 Corruption flips one bit anywhere in a frame, including its length, and the checksum must detect it.
 Connections without the peer preamble (HTTP on the same port) pass unchanged, because they have no checksum.
+So do the responses of the listener, except on a reverse connection, where it sends the preamble and messages.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Proxy:
         return not (any(rates) or self.withheld or self.snapshot_frames)
 
     def open(self, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint) -> Pipe:
-        """Return the pipe from the dialer to the listener for a new connection."""
+        """Return the pipe of a new connection that crosses this proxy's link."""
         if self.inactive:
             return Pipe(engine, self.link, back, sender, receiver)
         return _ProxiedPipe(self, engine, back, sender, receiver)
@@ -73,7 +74,7 @@ class Proxy:
 
 
 class _ProxiedPipe(Pipe):
-    """The dialer's outgoing pipe, filtered by the proxy."""
+    """One direction of a connection, filtered by the proxy if it begins with the peer preamble."""
 
     __slots__ = (
         "_chunks_until_damage",
@@ -94,8 +95,6 @@ class _ProxiedPipe(Pipe):
         self._passthrough = False  # forward everything without decoding
         self._snapshot_frames = 0  # so far; 0 unless this is a snapshot connection
         self._chunks_until_damage = -1  # negative: no further chunk of a snapshot is damaged
-        if proxy.snapshot_damage_rate and proxy.rng.random() < proxy.snapshot_damage_rate:
-            self._chunks_until_damage = proxy.rng.randrange(_DAMAGED_CHUNKS)
 
     def send(self, data: bytes, fin: bool = False) -> None:
         if not self._passthrough:
@@ -117,6 +116,9 @@ class _ProxiedPipe(Pipe):
                 self._partial_frame = b""
                 return data
             self._saw_preamble = True
+            proxy = self._proxy
+            if proxy.snapshot_damage_rate and proxy.rng.random() < proxy.snapshot_damage_rate:
+                self._chunks_until_damage = proxy.rng.randrange(_DAMAGED_CHUNKS)
             forwarded = MAGIC
             data = data[len(MAGIC) :]
         while len(data) >= _FRAME_HEADER.size:

@@ -197,3 +197,24 @@ def test_fault_in_the_messages_of_a_stopped_member_needs_its_restart(restarts: b
 
     with nullcontext() if restarts else pytest.raises(ValueError, match="has no effect"):
         SimulatedWorld(1, members=3).run(test)
+
+
+@pytest.mark.parametrize("refusing", ["leader", "follower"])
+def test_fault_in_the_messages_affects_a_reverse_connection(refusing: str) -> None:
+    """The peers of a member that refuses connections send on those that it has dialed."""
+
+    async def test(world: SimulatedWorld) -> None:
+        leader, follower = await start(world)
+        async with tercet.connect(f"{leader}:2379") as writer, tercet.connect(f"{follower}:2379") as reader:
+            await reader.put("key", "old")
+            await writer.get("key")  # opens its connection
+            world.inflict("refuse", leader if refusing == "leader" else follower)
+            with world.inflict("no-appends", follower):
+                await trio.sleep(5)
+                await writer.put("key", "new")
+                await trio.sleep(1)
+                assert await reader.get("key", serializable=True) == "old"
+            await trio.sleep(1)
+            assert await reader.get("key", serializable=True) == "new"
+
+    SimulatedWorld(1, members=3).run(test)
