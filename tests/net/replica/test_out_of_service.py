@@ -118,6 +118,78 @@ def test_node_loses_its_lease_if_only_its_own_large_writes_are_lost() -> None:
     assert losers == [unfit]
 
 
+@pytest.mark.parametrize("snapshot_count", [5, 20])
+def test_member_that_only_snapshots_keep_up_to_date_is_neither_healthy_nor_in_service(
+    snapshot_count: int,
+) -> None:
+    """It is never far behind, but cannot complete a quorum, and its own writes get no result."""
+    peers = {name: name for name in ("n1", "n2", "n3")}
+    losers = []
+
+    async def serve(name: str) -> None:
+        member = tercet.member(name, peers=peers, snapshot_count=snapshot_count, snapshot_catchup_entries=2)
+        async with member as db:
+            with suppress(tercet.LeaseLost):
+                async with db.lease(ttl=3):
+                    await trio.sleep_forever()
+            losers.append(name)
+            await trio.sleep_forever()
+
+    async def states_while_writing(db: tercet.Client, seconds: float) -> list[str]:
+        states = []
+        with trio.move_on_after(seconds):
+            while True:
+                await db.put("key", "value")
+                states.append((await db.health()).state)
+                await trio.sleep(0.1)
+        return states
+
+    async def main(world: tercet.SimulatedWorld) -> None:
+        for name in peers:
+            world.host(name).start(serve, name)
+        await trio.sleep(3)
+        unfit = next(name for name in peers if name != world.leader)
+        async with tercet.connect(f"{world.leader}:2379") as db:
+            await states_while_writing(db, 3)
+            assert set(await states_while_writing(db, 2)) == {"healthy"}
+            with world.inflict("no-appends", unfit):
+                await states_while_writing(db, 4)
+                assert set(await states_while_writing(db, 6)) == {"degraded"}
+                assert losers == [unfit]
+            await states_while_writing(db, 1)
+            assert set(await states_while_writing(db, 2)) == {"healthy"}
+
+    tercet.SimulatedWorld(1).run(main)
+
+
+def test_member_has_the_usual_time_for_the_first_entry_long_after_a_snapshot() -> None:
+    peers = {name: name for name in ("n1", "n2", "n3")}
+
+    async def serve(name: str) -> None:
+        async with tercet.member(name, peers=peers, snapshot_count=5, snapshot_catchup_entries=2):
+            await trio.sleep_forever()
+
+    async def main(world: tercet.SimulatedWorld) -> None:
+        for name in peers:
+            world.host(name).start(serve, name)
+        await trio.sleep(3)
+        follower = next(name for name in peers if name != world.leader)
+        async with tercet.connect(f"{world.leader}:2379") as db:
+            with world.inflict("isolate", follower):
+                await trio.sleep(2)
+                for number in range(50):
+                    await db.put(f"key-{number}", "value")
+                await trio.sleep(2)
+            await trio.sleep(15)  # it gets a snapshot with all of those entries
+            world.inflict("slow-disk", follower, amount=1500)
+            await db.put("key", "value")
+            for _ in range(10):
+                assert (await db.health()).state == "healthy"
+                await trio.sleep(0.1)
+
+    tercet.SimulatedWorld(1).run(main)
+
+
 @pytest.mark.parametrize(("kind", "amount"), [("mtu", 1400), ("no-reads", 0)])
 def test_leader_that_its_followers_cannot_use_transfers_its_leadership(kind: str, amount: int) -> None:
     async def test(run: Run) -> None:

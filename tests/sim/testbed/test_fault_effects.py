@@ -201,7 +201,7 @@ def test_fault_in_the_messages_of_a_stopped_member_needs_its_restart(restarts: b
 
 @pytest.mark.parametrize("refusing", ["leader", "follower"])
 def test_fault_in_the_messages_affects_a_reverse_connection(refusing: str) -> None:
-    """The peers of a member that refuses connections send on those that it has dialed."""
+    """The peers of a member that accepts no connections send on those that it has dialed."""
 
     async def test(world: SimulatedWorld) -> None:
         leader, follower = await start(world)
