@@ -280,7 +280,7 @@ class _Shrinker:
         ``passing_steps``. Each shorter duration that fails is adopted.
         """
         failing_steps = ceil(fault.duration / step_ms)
-        passing_steps = 0
+        passing_steps = self._longest_passing_duration(fault) // step_ms
         while failing_steps - passing_steps > 1:
             steps = (passing_steps + failing_steps) // 2
             shorter = replace(fault, duration=steps * step_ms)
@@ -289,6 +289,15 @@ class _Shrinker:
                 failing_steps = steps
             else:
                 passing_steps = steps
+
+    def _longest_passing_duration(self, fault: Fault) -> int:
+        """Return the longest duration in ms to which an earlier pass has failed to shorten a fault, or 0."""
+        durations = {other.duration for plan in self._tried_plans for other in plan.schedule}
+        for duration in sorted(durations, reverse=True):
+            variant = with_fault_replaced(self.smallest.plan, fault, replace(fault, duration=duration))
+            if duration < fault.duration and variant in self._tried_plans:
+                return duration
+        return 0
 
     def prefer_common_file_system(self) -> None:
         """Try the rules of ext4 and XFS instead of those of POSIX, under which a power cut loses more."""

@@ -108,6 +108,18 @@ def test_no_plan_is_run_twice(options: str) -> None:
     assert len(set(plans)) == len(plans)
 
 
+def test_bisection_tries_no_duration_below_one_that_has_passed() -> None:
+    durations = []
+
+    def run(plan: TestPlan) -> SimulationResult:
+        durations.extend(fault.duration for fault in plan.schedule)
+        return result_of(plan, fails=any(fault.duration >= 4050 for fault in plan.schedule))
+
+    assert str(shrink(run, run(read_plan("0,pause@0+9000:a"))).plan) == "0,pause@0+4100:a"
+    passing = [duration for duration in durations if duration < 4050]
+    assert passing == sorted(passing)
+
+
 @pytest.mark.parametrize(("has_members", "expected"), [(False, "2"), (True, "0,kill@0+20:a")])
 def test_another_seed_replaces_the_last_fault_only_without_members(has_members: bool, expected: str) -> None:
     def run(plan: TestPlan) -> SimulationResult:
