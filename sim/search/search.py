@@ -98,7 +98,6 @@ class Search:
         summary: Receives each run.
         on_failure: Receives a failing run as soon as it has ended; with ``failures``, each distinct one.
         on_shrink: Called when the search has ended and shrinking begins.
-        recheck: Receives a failure after ``on_shrink``, and returns the run of its plan to shrink.
         on_smaller: Receives each smaller failing run that shrinking finds.
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
         longest_fault_seconds: The longest duration or delay of a fault. None lets the search choose.
@@ -119,7 +118,6 @@ class Search:
         failures: DistinctFailures | None = None,
         on_failure: Callable[[SimulationResult], None] = lambda failure: None,
         on_shrink: Callable[[], None] = lambda: None,
-        recheck: Callable[[SimulationResult], SimulationResult] = lambda failure: failure,
         on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
         longest_fault_seconds: float | None = None,
         tries_fault_points: bool = True,
@@ -139,7 +137,6 @@ class Search:
         self._failures = failures
         self._on_failure = on_failure
         self._on_shrink = on_shrink
-        self._recheck = recheck
         self._on_smaller = on_smaller
         self._last_failure = last_failure or LastFailure(settings(database=None), key="")
         #: The plan of the last failure, if an earlier search has shrunk it.
@@ -326,7 +323,7 @@ class Search:
             self._on_shrink()
             failure = shrink(
                 self._run,
-                self._recheck(failure),
+                failure,
                 error_key,
                 kinds=self._kinds,
                 on_smaller=self._on_smaller,

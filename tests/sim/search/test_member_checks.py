@@ -193,12 +193,12 @@ async def test_starts_once(world):
 @pytest.mark.costly
 @pytest.mark.usefixtures("as_user")
 @pytest.mark.parametrize("setup", [None, "nothing"], ids=["one process", "fork server"])
-def test_shrinking_keeps_the_violation_behind_a_failure(tmp_path: Path, setup: str | None) -> None:
+def test_report_shows_the_violation_behind_a_shrunk_failure(tmp_path: Path, setup: str | None) -> None:
     (tmp_path / "test_a.py").write_text(USER_TEST.replace("SETUP", str(setup)))
     output = run_pytest(tmp_path, "--tercet-jobs=1")
     assert "found a failure with 1 injected fault: AssertionError: started twice" in output, output
     assert BUG_IN_TERCET in output, output
-    assert "Fails without any injected fault" in output, output
+    assert "nondeterministic" not in output, output
     assert "state leaked" not in output, output
 
 
