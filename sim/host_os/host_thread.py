@@ -97,12 +97,14 @@ class StackSamples:
     def busy_line(self, now_ns: int) -> str | None:
         """Return text such as "poll at app.py:7", or None unless the run is busy. Any thread may call it."""
         stacks = [stack for at_ns, stack in self._samples.copy() if now_ns - at_ns < 1e9]
+        if len(stacks) < _BUSY_SAMPLES:
+            return None
         lines = []
         for stack in stacks:
             tested = [(code, line) for module, code, line in stack if not is_library(module)]
             own = [(code, line) for code, line in tested if not is_installed(code.co_filename)]
             lines += own[:1] or tested[-1:]
-        if len(stacks) < _BUSY_SAMPLES or not lines:
+        if not lines:
             return None
         code, line = max(lines, key=lines.count)
         return f"{code.co_name} at {basename(code.co_filename)}:{line}"
