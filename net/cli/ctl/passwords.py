@@ -1,37 +1,96 @@
-"""Read passwords from a terminal without echo, or from a pipe."""
+"""The passwords of ``tercetctl``. Input that etcdctl would cut short or take as empty is a ``Failure``."""
 
 from __future__ import annotations
 
-import sys
+from typing import Final
 
-from tercet.net.common import portable
-
+from ..password_prompt import (
+    UnusablePassword,
+    ask,
+    has_more_lines,
+    is_terminal,
+    is_utf_8,
+    password_in,
+    read_line,
+)
 from .errors import BAD_ARGS, Failure
-from .output import write
+from .output import write, write_error
+
+_ONE_LINE: Final = "write it to standard input as one line of UTF-8 text"
+_NO_PASSWORD: Final = "for a user who has only a certificate, use 'user add --no-password'"
 
 
-def _line() -> str:
-    return sys.stdin.buffer.readline().decode("utf-8", "surrogateescape").rstrip("\r\n")
+def prompt_password(prompt: str, remedy: str = f"pass NAME:PASSWORD as the user, or {_ONE_LINE}") -> str:
+    """Prompt for a password. If it is empty or unusable, fail with ``remedy``."""
+    password = _prompt(prompt, remedy)
+    if not password:
+        raise Failure(BAD_ARGS, f"the password is empty: {remedy}")
+    return password
 
 
-def prompt_password(prompt: str) -> str:
-    """Prompt for a password, which may be empty."""
-    secret = portable.read_hidden(lambda: write(prompt), _line)
-    write("\n")
-    return secret
+def prompt_new_password(prompt: str) -> str:
+    """Prompt once for a new password. Fails if it is empty or unusable."""
+    return prompt_password(prompt, _ONE_LINE)
+
+
+def _prompt(prompt: str, remedy: str) -> str:
+    try:
+        return ask(lambda: write(prompt))
+    except UnusablePassword as problem:
+        raise Failure(BAD_ARGS, f"the password {problem}: {remedy}") from None
+    finally:
+        write("\n")
 
 
 def new_password(user: str) -> str:
-    """Prompt twice for a new password. Fails if it is empty or the two entries differ."""
-    first = prompt_password(f"Password of {user}: ")
+    """Prompt twice for a new password. Fails if it is empty or unusable, or the two entries differ."""
+    first = _prompt(f"Password of {user}: ", _ONE_LINE)
     if not first:
-        raise Failure(BAD_ARGS, "empty password")
-    if prompt_password(f"Type password of {user} again for confirmation: ") != first:
+        raise Failure(BAD_ARGS, f"the password is empty: {_ONE_LINE}; {_NO_PASSWORD}")
+    second = _prompt(f"Type password of {user} again for confirmation: ", _ONE_LINE)
+    if not second and not is_terminal():
+        raise Failure(
+            BAD_ARGS, "the confirmation is missing: pipe the password twice, or pass --interactive=false"
+        )
+    if second != first:
         raise Failure(BAD_ARGS, "given passwords are different")
     return first
 
 
-def piped_password() -> str:
-    """Return the first word of standard input."""
-    words = _line().split()
-    return words[0] if words else ""
+def piped_password(user: str) -> str:
+    """Read a new password for ``--interactive=false``. Fails unless the line is exactly one word.
+
+    Enter on a terminal sets an empty password with a warning, because etcd's tests create users that way.
+    """
+    try:
+        line = read_line()
+        password = password_in(line)
+    except UnusablePassword as problem:
+        raise Failure(BAD_ARGS, f"the password {problem}: {_ONE_LINE}") from None
+    if line == "\n" and is_terminal():
+        write_error(f"Warning: with an empty password, anyone can log in as {user}; {_NO_PASSWORD}\n")
+    elif not password:
+        raise Failure(BAD_ARGS, f"the password is empty: {_ONE_LINE}; {_NO_PASSWORD}")
+    elif password.split() != [password]:
+        raise Failure(
+            BAD_ARGS,
+            "the password has spaces or tabs, and --interactive=false takes only one word:"
+            " omit --interactive=false and enter it twice, or use 'user add --new-user-password'",
+        )
+    return password
+
+
+def check_password_argument(password: str, alternative: str = _NO_PASSWORD) -> None:
+    """Fail if a new password from the command line is empty or cannot be sent."""
+    if not password:
+        raise Failure(BAD_ARGS, f"the password is empty: put it after the colon; {alternative}")
+    if not is_utf_8(password):
+        raise Failure(BAD_ARGS, "the password is not UTF-8 text: convert it to UTF-8")
+
+
+def check_end_of_input() -> None:
+    """Fail if a pipe has further lines, which could be the rest of a new password."""
+    if has_more_lines():
+        raise Failure(
+            BAD_ARGS, "standard input has more lines than passwords: pass each password as one line"
+        )

@@ -8,9 +8,9 @@ import msgspec
 
 from ..ctl.errors import Failure
 from ..ctl.output import write
-from ..ctl.passwords import prompt_password
+from ..ctl.passwords import check_end_of_input, check_password_argument, prompt_new_password
 from .client import Client, ClusterError, Request, Response, key_path
-from .context import Context, credentials
+from .context import Context
 from .errors import plain
 
 _NO_PERMISSIONS = {"kv": {"read": None, "write": None}}
@@ -70,10 +70,24 @@ def list_roles(context: Context) -> None:
     _list(context, "role")
 
 
+def _new_password(given: str | None) -> str:
+    """Check a password from the command line, or prompt for one if ``given`` is None."""
+    try:
+        if given is not None:
+            check_password_argument(given, "to be asked for it, omit the colon")
+            return given
+        password = prompt_new_password("New password: ")
+        check_end_of_input()
+    except Failure as failure:  # the v2 commands have other exit statuses
+        raise plain(failure.text) from None
+    return password
+
+
 def add_user(context: Context) -> None:
     """Run ``user add``. The password follows a colon or is prompted for."""
     client, word = _client_and_name(context, "username")
-    name, password = credentials(word, "New password: ")
+    name, colon, given = word.partition(":")
+    password = _new_password(given if colon else None)
     _request(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
     write(f"User {name} created\n")
 
@@ -89,9 +103,7 @@ def get_user(context: Context) -> None:
 def change_password(context: Context) -> None:
     """``user passwd``."""
     client, name = _client_and_name(context, "username")
-    _request(
-        client, "PUT", _path("user", name), {"user": name, "password": prompt_password("New password: ")}
-    )
+    _request(client, "PUT", _path("user", name), {"user": name, "password": _new_password(None)})
     write("Password updated\n")
 
 

@@ -11,7 +11,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from ..blocking_client import BlockingClient, call_once
 from ..context import Context
 from ..output import write
-from ..passwords import new_password, piped_password
+from ..passwords import check_end_of_input, check_password_argument, new_password, piped_password
 from .kv import key_range
 
 ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
@@ -66,10 +66,13 @@ def user_add(context: Context) -> None:
     name = _only_name(context, "user add", "user")
     password = context.text("new-user-password")
     options = auth_pb2.UserAddOptions(no_password=context.flag("no-password"))
-    if not password and not options.no_password:
+    if password:
+        check_password_argument(password)
+    elif not options.no_password:
         name, colon, password = name.partition(":")
         if colon:
             context.require(bool(name), "empty user name is not allowed")
+            check_password_argument(password)
         else:
             password = _read_new_password(context, name)
     response = _call_auth(context, "UserAdd", name=name, password=password, options=options)
@@ -211,7 +214,10 @@ def _call_auth(context: Context, method: str, **fields: Any) -> Any:
 
 
 def _read_new_password(context: Context, user: str) -> str:
-    return new_password(user) if context.flag("interactive") else piped_password()
+    password = new_password(user) if context.flag("interactive") else piped_password(user)
+    context.settings()  # a login may read the next line
+    check_end_of_input()
+    return password
 
 
 def _only_name(context: Context, command: str, subject: str) -> str:
