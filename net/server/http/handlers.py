@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, unquote
 from google.protobuf.json_format import MessageToJson
 
 from tercet.core.members import MemberView
+from tercet.core.v2 import auth as v2_auth
 from tercet.net.common.response_memory import Account, Reservation
 from tercet.net.config.member_config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.replica.replica import Replica
@@ -39,8 +40,8 @@ JSON: Final = ("Content-Type", "application/json")
 CHUNKED: Final = ("Transfer-Encoding", "chunked")
 _NO_SNIFF: Final = ("X-Content-Type-Options", "nosniff")
 _MONITORING_PATHS: Final = frozenset({"/metrics", "/health", "/livez", "/readyz"})
-#: The endpoints of the client port that anyone may call, as in etcd. They expose no client data.
-OPEN_PATHS: Final = _MONITORING_PATHS | {"/version", "/debug/vars", "/config/local/log"}
+#: The endpoints of the client port that anyone may call. They expose no client data, and change nothing.
+OPEN_PATHS: Final = _MONITORING_PATHS | {"/version", "/debug/vars"}
 
 
 class Response(Exception):
@@ -73,6 +74,10 @@ class StreamedResponse(Response):
 def plain_error(status: int, text: str, extra: Headers | None = None) -> Response:
     """Return a plain-text error response. The ``extra`` headers come first."""
     return Response(status, [*(extra or []), TEXT, _NO_SNIFF], f"{text}\n".encode())
+
+
+def _json_error(status: int, message: str) -> Response:
+    return Response(status, [JSON], dumps({"message": message}).encode())
 
 
 def _not_found() -> Response:
@@ -160,6 +165,7 @@ class Handlers:
         self._health_monitor = health_monitor
         self._replica = replica
         self._v2 = v2
+        self._gate = gate
         self.config = config
         self._health = HealthChecks(replica, gate, notices)
         # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
@@ -187,6 +193,8 @@ class Handlers:
         is_console_path = path.split("/")[1:2] == ["ui"]
         if is_console_path and self._console is not None:
             return await self._console(world, request)
+        if path == "/config/local/log":
+            return self._serve_log_level(world, request)
         return await self._serve_open(world, request, OPEN_PATHS)
 
     async def _serve_open(self, world: World, request: Request, paths: frozenset[str]) -> Response:
@@ -207,8 +215,6 @@ class Handlers:
             case "/debug/vars":
                 headers = [("Content-Type", "application/json; charset=utf-8"), CHUNKED]
                 return Response(200, headers, variables(self._replica))
-            case "/config/local/log":
-                return self._serve_log_level(world, request)
         return _not_found()
 
     def _serve_peer(self, request: Request) -> Response:
@@ -290,12 +296,19 @@ class Handlers:
         world.probe.count("etcd_server_healthchecks_total", status=status, **labels)
 
     def _serve_log_level(self, world: World, request: Request) -> Response:
+        """Set the log level, if the member knows that neither API has authentication enabled."""
+        machine = self._replica.machine
+        remedy = "to change the log level, restart the member with --log-level"
+        if machine.auth.enabled or v2_auth.enabled(machine.v2.secrets):
+            return _json_error(403, f"Authentication is enabled: {remedy}")
         if request.method != "PUT":
             return _method_not_allowed("PUT")
+        if self._gate is not None and not self._gate.is_open:
+            return _json_error(503, f"Authentication may be enabled in entries not yet applied: {remedy}")
         try:
             level = set_log_level(world.probe, request.body)
         except InvalidLogLevel as error:
-            return Response(400, [JSON], dumps({"message": str(error)}).encode())
+            return _json_error(400, str(error))
         if self._recorder is not None:
             self._recorder.set_log_level(level)
         return Response(204, [])

@@ -56,7 +56,7 @@ def test_every_route_has_the_documented_access_rule() -> None:
 
     run_in_world(test)
     assert sorted(handlers.OPEN_PATHS) == [
-        "/config/local/log", "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/version",
+        "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/version",
     ]  # fmt: skip
 
 
