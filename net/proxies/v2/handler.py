@@ -12,6 +12,7 @@ from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.http_client import HttpExchange
 from tercet.net.server.http.cors import cors_headers
 from tercet.net.server.http.handlers import JSON, TEXT, Request, Response, StreamedResponse, plain_error
+from tercet.net.server.http.health import CHECKS
 from tercet.net.server.http.protocol import Headers
 from tercet.net.world import World
 
@@ -28,6 +29,11 @@ _HOP_BY_HOP: Final = frozenset(
 )  # fmt: skip
 #: Methods that are safe to retry. Members do not deduplicate writes.
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
+_MONITORING_PATHS: Final = frozenset(
+    {"/metrics", "/health"}
+    | {f"/{endpoint}" for endpoint in CHECKS}
+    | {f"/{endpoint}/{check}" for endpoint, checks in CHECKS.items() for check in checks}
+)
 
 
 class V2ProxyHandler:
@@ -176,3 +182,13 @@ def _has_short_body(head: HttpExchange) -> bool:
         return True
     length = head.headers.get(b"content-length")
     return length is not None and 0 <= int(length) <= BUFFERED_BYTES_MAX
+
+
+class V2ProxyMetricsHandler(V2ProxyHandler):
+    """The endpoints of ``--listen-metrics-urls``, whose callers must not borrow the proxy's certificate."""
+
+    async def handle(self, world: World, request: Request) -> Response:
+        """Serve only the metrics and the health checks."""
+        if request.path not in _MONITORING_PATHS:
+            return plain_error(404, "404 page not found")
+        return await super().handle(world, request)

@@ -23,7 +23,7 @@ from ...connections.listeners import Listeners, with_auto_certificates
 from ...tls.context import peer_client_tls
 from ...world import Connection, World
 from .endpoints import Endpoints, known_peers
-from .handler import V2ProxyHandler
+from .handler import V2ProxyHandler, V2ProxyMetricsHandler
 from .upstream import Upstreams
 
 
@@ -89,6 +89,10 @@ async def run_proxy(
                 # Only the members know the users, so all callers of a proxy share the large pool for uploads.
                 serve = only_http(world, make_router_handler(router, is_authenticated=lambda *_: True))
                 _start_accepting(world, listeners, serve, nursery)
+                metrics_router = V2ProxyMetricsHandler(config, endpoints, upstreams)
+                serve_metrics = only_http(world, make_router_handler(metrics_router))
+                for listener in listeners.metrics:
+                    nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve_metrics)
                 addresses = tuple(listener.address for listener in listeners.client)
                 world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
                 task_status.started(RunningProxy(addresses))
@@ -100,12 +104,10 @@ async def run_proxy(
 def _start_accepting(
     world: World, listeners: Listeners, serve: Callable[[Connection], Awaitable[None]], nursery: trio.Nursery
 ) -> None:
-    """Start a task for each listener. The client ports share one limit on connections."""
+    """Start a task for each client port. They share one limit on connections."""
     client_limiter = ConnectionLimiter(world, "client", divide_descriptors(world.descriptors).relayed)
     for listener in (*listeners.client, *listeners.http):
         nursery.start_soon(client_limiter.accept_loop, listener, serve)
-    for listener in listeners.metrics:
-        nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve)
 
 
 async def _initial_peers(world: World, config: MemberConfig) -> tuple[str, ...]:

@@ -74,6 +74,26 @@ def test_proxy_forwards_requests_and_responses() -> None:
     with_harness(test)
 
 
+def test_metrics_port_forwards_only_health_checks() -> None:
+    async def test(harness: Harness) -> None:
+        await harness.proxy(replace(CONFIG, listen_metrics_urls=("http://0.0.0.0:98",)))
+        await harness.request("/v2/keys/a", "PUT", "1")
+        for method, target, status in (
+            ("GET", "/health", 200),
+            ("GET", "/readyz?verbose", 200),
+            ("GET", "/v2/keys/a", 404),
+            ("GET", "/readyz/%2e%2e/v2/keys/a", 301),
+            ("DELETE", "/v2/keys/a", 404),
+            ("POST", "/v3/kv/range", 404),
+            ("PUT", "/config/local/log", 404),
+            ("GET", "/v2/config/local/proxy", 404),
+        ):
+            response = await http_request(Dialer(harness.world), "http://localhost:98", target, method=method)
+            assert (target, response.status) == (target, status)
+
+    with_harness(test)
+
+
 def test_watch_headers_arrive_immediately_and_events_stream() -> None:
     async def test(harness: Harness) -> None:
         await harness.proxy()
