@@ -10,6 +10,7 @@ initial-cluster-token: etcd-cluster
 initial-cluster-state: new
 # The directory with ca.crt, NAME.crt and NAME.key from `tercet certs`. Empty: no TLS.
 tls-dir:
+# Metrics and health checks, without TLS. For a Prometheus on another host, use http://0.0.0.0:2381.
 listen-metrics-urls: http://127.0.0.1:2381
 heartbeat-interval: 100
 election-timeout: 1000

@@ -1,5 +1,5 @@
 # Scrapes one cluster. Keep alerts.yml in the same directory and run: prometheus --config.file=prometheus.yml
-# List your members' client addresses under targets. For TLS, see the comments below.
+# List each member's metrics port (--listen-metrics-urls) under targets. It needs no credential, and serves no keys.
 
 global:
   scrape_interval: 15s
@@ -16,12 +16,7 @@ scrape_configs:
 
   - job_name: tercet
     static_configs:
-      - targets: ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"]
-
-# If the members require client certificates, create one with `tercet certs --client prometheus` and add:
-#    scheme: https
-#    tls_config: {ca_file: certs/ca.crt, cert_file: certs/prometheus.crt, key_file: certs/prometheus.key}
-# Alternatively, serve metrics on a dedicated port: --listen-metrics-urls http://0.0.0.0:2381.
+      - targets: ["127.0.0.1:2381"]
 
 # To send alerts to Alertmanager:
 # alerting:

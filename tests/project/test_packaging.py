@@ -102,6 +102,19 @@ def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
         assert config.advertise_client_urls == (f"https://{name}.{domain}:2379",)
 
 
+def test_prometheus_has_no_credential_and_scrapes_the_port_that_the_deployments_open() -> None:
+    text = (PACKAGING / "monitoring" / "prometheus.yml").read_text()
+    assert "tls_config" not in text  # not even in a comment
+    (job,) = [job for job in yaml.safe_load(text)["scrape_configs"] if job["job_name"] == "tercet"]
+    assert job.keys() == {"job_name", "static_configs"}
+    (target,) = job["static_configs"][0]["targets"]
+    config = parse(["--config-file", str(PACKAGING / "tercet.conf.yml")], {}).config
+    assert config.listen_metrics_urls == (f"http://{target}",)
+    url = f"http://0.0.0.0:{target.rpartition(':')[2]}"
+    assert f"--listen-metrics-urls={url}\n" in (PACKAGING / "statefulset.yaml").read_text()
+    assert f" ETCD_LISTEN_METRICS_URLS={url}" in (ROOT / "docs" / "deploy.md").read_text()
+
+
 def test_sample_config_has_only_known_keys_and_parses() -> None:
     path = PACKAGING / "tercet.conf.yml"
     keys = yaml.safe_load(path.read_text())

@@ -158,7 +158,10 @@ async def test_metrics_urls_serve_metrics_and_health_and_nothing_else(tmp_path: 
             "etcd_debugging_mvcc_watcher_total 0.0",
         } <= set(lines)
         assert await fetch(address, "/health") == ("HTTP/1.1 200 OK", ['{"health":"true","reason":""}'])
-        for path in ("/version", "/v3/kv/range", "/members"):
+        for path in (
+            "/version", "/v3/kv/range", "/v2/keys/", "/members", "/report", "/ui", "/debug/vars",
+            "/config/local/log",
+        ):  # fmt: skip
             assert (await fetch(address, path))[0] == "HTTP/1.1 404 Not Found"
         status, lines = await fetch(running.client_addresses[0], "/metrics")
         assert "etcd_mvcc_put_total 1.0" in lines
