@@ -41,8 +41,10 @@ WORKER_FAILURES: Final = 8
 CHECKSUM_SUM: Final = 9
 #: Heartbeats and their responses report faulty links. No code branches on this: an older member ignores that.
 LAG_IN_HEARTBEATS: Final = 10
+#: With auth, the permissions of a job table protect the leases of its workers (``lease.workers``).
+GUARDED_WORKERS: Final = 11
 #: The versions that this build can apply. docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, LAG_IN_HEARTBEATS + 1)
+SUPPORTED: Final = range(INITIAL, GUARDED_WORKERS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {}

@@ -6,7 +6,8 @@ neither the class nor the Python version of the leader. Redis (since 7.0) and Co
 
 Writes are valid only for the state from which they were computed. An entry therefore names that state: the
 entry before it, its term, and the revision of the permissions. If any of them differs, it has no effect.
-Nor has it if a lock was lost on which one of its commands depends (``Fence``).
+Nor has it if a lock was lost on which one of its commands depends (``Fence``), or if the lease of a
+worker that joins has ended or has got another use (``Join``).
 
 A group that has been published in ``MachineRows.groups`` never changes: an entry writes to a copy, which
 shares most nodes with it (``core.group``). Any thread can therefore read one while entries are applied.
@@ -21,6 +22,8 @@ import msgspec
 
 from .command import Handled
 from .group import Group
+from .lease.lessor import Lessor
+from .lease.workers import Join
 from .mvcc.incremental import Pace, Steps, finish
 from .mvcc.record import Delta, Record
 from .rpc_errors import STALE_WRITES, undecodable
@@ -69,6 +72,7 @@ class Writes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     auth_revision: int  # at which the calls were authorized; 0: auth was disabled
     groups: dict[str, GroupWrites]
     fences: list[Fence] = []
+    joins: list[Join] = []  # empty without auth, and until the apply version ``GUARDED_WORKERS`` is active
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(Writes)
@@ -112,8 +116,9 @@ class MachineRows:
         return evaluation_term == term and writes.previous == self.last
 
     def apply(
-        self, payload: bytes, term: int, auth_revision: int, latest: Callable[[bytes], Record | None]
-    ) -> Handled:
+        self, payload: bytes, term: int, auth_revision: int, latest: Callable[[bytes], Record | None],
+        lessor: Lessor,
+    ) -> Handled:  # fmt: skip
         """Apply an entry of ``term``. A large one takes steps, and readers see no change before the last.
 
         ``latest`` is ``Store.latest``.
@@ -125,6 +130,8 @@ class MachineRows:
         if not self.follows(writes, term) or writes.auth_revision != auth_revision:
             raise STALE_WRITES.fresh()
         if writes.fences and not all(fence.holds(latest) for fence in writes.fences):
+            raise STALE_WRITES.fresh()
+        if writes.joins and not all(join.is_allowed(lessor, self.groups) for join in writes.joins):
             raise STALE_WRITES.fresh()
         # Store the position in a row, from which ``load`` restores ``last`` after a restart.
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})

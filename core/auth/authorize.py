@@ -17,6 +17,7 @@ from typing import Any
 
 from .. import rpc_errors
 from ..lease.lessor import Lessor
+from ..lease.workers import NO_GROUPS, Groups, guard_keys
 from ..mvcc.incremental import PAGE_KEYS, Pace, Steps
 from ..rpc_errors import RpcError
 from ..wire.proto import rpc_pb2 as rpc
@@ -100,15 +101,28 @@ def require_keys(auth: AuthStore, identity: Identity, keys: Iterable[bytes], kin
             yield
 
 
-def require_leases(auth: AuthStore, identity: Identity, ids: Iterable[int], lessor: Lessor) -> Steps[None]:
-    """Require write access to all keys of these leases. A lease may change between steps."""
-    leases = filter(None, map(lessor.get, ids))  # unknown leases have no keys
+def require_leases(
+    auth: AuthStore, identity: Identity, ids: Iterable[int], lessor: Lessor, groups: Groups
+) -> Steps[None]:
+    """Require write access to all that ends with these leases. A lease may change between steps.
+
+    Args:
+        groups: ``Machine.guarded_groups``, in which the leases may have job workers.
+    """
+    leases = list(filter(None, map(lessor.get, ids)))  # nothing ends with an unknown lease
+    keys_of_workers = guard_keys(groups, (lease.id for lease in leases))
     keys = chain.from_iterable(list(lease.keys) for lease in leases)  # copied, because they may change
-    return require_keys(auth, identity, keys, WRITE)
+    return require_keys(auth, identity, chain(keys_of_workers, keys), WRITE)
 
 
-def require_txn(auth: AuthStore, identity: Identity, request: rpc.TxnRequest, lessor: Lessor) -> Steps[None]:
-    """Require access for every comparison and every operation in both branches of a transaction."""
+def require_txn(
+    auth: AuthStore, identity: Identity, request: rpc.TxnRequest, lessor: Lessor, groups: Groups = NO_GROUPS
+) -> Steps[None]:
+    """Require access for every comparison and every operation in both branches of a transaction.
+
+    Args:
+        groups: As for ``require_leases``. Only the check that applies a transaction needs them.
+    """
     put_lease_ids: dict[int, None] = {}
     pace = Pace()
     for error in _check_txn(auth, identity, request, put_lease_ids):
@@ -117,7 +131,7 @@ def require_txn(auth: AuthStore, identity: Identity, request: rpc.TxnRequest, le
         if pace.add():
             yield
     if put_lease_ids:
-        yield from require_leases(auth, identity, put_lease_ids, lessor)
+        yield from require_leases(auth, identity, put_lease_ids, lessor, groups)
 
 
 def _check_txn(

@@ -16,6 +16,7 @@ from struct import error as LayoutError
 
 from .. import rpc_errors
 from ..lease.lessor import Lessor
+from ..lease.workers import Groups, guard_keys
 from ..mvcc.incremental import Steps
 from ..mvcc.record import Delta
 from ..rpc_errors import RpcError
@@ -58,6 +59,7 @@ _OPEN_TO_ALL = (AUTHENTICATE, USER_GET, ROLE_GET)  # open to all users, or check
 _PUT = 1
 _DELETE_RANGE = 2
 _TXN = 3
+_LEASE_GRANT = 5
 _LEASE_REVOKE = 6
 _ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
@@ -99,14 +101,17 @@ def encode_authenticate(name: str, revision: int, digest: bytes) -> bytes:
 
 
 def authorize_command(
-    auth: AuthStore, lessor: Lessor, identity: Identity, kind: int, payload: bytes
+    auth: AuthStore, lessor: Lessor, groups: Groups, identity: Identity, kind: int, payload: bytes
 ) -> Steps[None]:
     """Authorize a command. Raises ``RpcError`` if it is not allowed, or ``DecodeError``.
 
     Call this only while auth is enabled. Commands without a rule are allowed.
+
+    Args:
+        groups: ``Machine.guarded_groups``.
     """
     if kind == _TXN:
-        yield from authorize.require_txn(auth, identity, rpc.TxnRequest.FromString(payload), lessor)
+        yield from authorize.require_txn(auth, identity, rpc.TxnRequest.FromString(payload), lessor, groups)
         return
     lease_id = 0
     if kind == _PUT:
@@ -116,12 +121,17 @@ def authorize_command(
     elif kind == _LEASE_REVOKE:
         error = authorize.check_user(auth, identity)
         lease_id = rpc.LeaseRevokeRequest.FromString(payload).ID
+    elif kind == _LEASE_GRANT:
+        # A worker's lease has expired, and the leader has not removed the worker yet. With a new lease of
+        # that ID, the dead worker would keep its jobs.
+        has_worker = any(guard_keys(groups, [rpc.LeaseGrantRequest.FromString(payload).ID]))
+        error = rpc_errors.LEASE_EXISTS if has_worker else None
     else:
         error = _check_command(auth, identity, kind, payload)
     if error is not None:
         raise error.fresh()
     if lease_id:
-        yield from authorize.require_leases(auth, identity, (lease_id,), lessor)
+        yield from authorize.require_leases(auth, identity, (lease_id,), lessor, groups)
 
 
 def _check_command(auth: AuthStore, identity: Identity, kind: int, payload: bytes) -> RpcError | None:

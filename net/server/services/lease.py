@@ -108,7 +108,7 @@ class LeaseService:
 
     @unary("/etcdserverpb.Lease/LeaseRevoke", access=Access.BY_REQUEST)
     async def revoke(self, request: rpc.LeaseRevokeRequest, caller: Caller) -> Reply:
-        """Delete a lease and its keys, all of which the caller must be allowed to write."""
+        """Delete a lease and its keys. The caller needs write permission on them, and for its worker."""
         return await caller.propose_as_user(Command.LEASE_REVOKE, caller.call.message)
 
     @unary("/etcdserverpb.Lease/LeaseLeases", access=Access.USER)
@@ -150,7 +150,7 @@ class LeaseService:
 
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
     def keep_alive(self, batch: RequestBatch) -> None:
-        """Serve requests of a keep-alive stream. The user must be allowed to write each lease's keys."""
+        """Serve requests of a keep-alive stream. A renewal needs the same permissions as a revocation."""
         self._require_fit()
         self._renewals.start(batch)
 

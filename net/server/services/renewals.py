@@ -171,7 +171,8 @@ class Renewals:
             lease_id = progress.ids[position]
             try:
                 identity = self._authenticator.renew(user, progress.batch)
-                yield from require_leases(machine.auth, identity, (lease_id,), machine.lessor)
+                groups = machine.guarded_groups
+                yield from require_leases(machine.auth, identity, (lease_id,), machine.lessor, groups)
             except RpcError as error:
                 self._fail(progress, positions[index:], error)
                 break

@@ -14,10 +14,11 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
-from tercet.core.apply_version import INTRODUCED_IN, encode_activation
+from tercet.core.apply_version import GUARDED_WORKERS, INTRODUCED_IN, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
 from tercet.core.auth.values import Identity
 from tercet.core.incarnation import Incarnation
+from tercet.core.lease.workers import Join, guard_key
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.machine_rows import GroupWrites, Writes
 from tercet.core.members import (
@@ -35,7 +36,7 @@ from tercet.core.wire.proto import auth_pb2 as auth
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .machine_writes import next_writes
+from .machine_writes import next_writes, worker_rows
 
 Request = tuple[int, Message | bytes]
 
@@ -240,6 +241,19 @@ def _one_of_each(machine: Machine, version: int) -> Iterator[Request]:
             yield kind, b""
 
 
+def _workers(machine: Machine, version: int) -> Iterator[Request]:
+    """Give the lease 20 a worker, 21 an imported one and 22 a key. Then yield joins with each."""
+    for lease in (20, 21, 22):
+        yield Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=60)
+    yield _writes(machine, **worker_rows(live=20, imported=21))
+    put = rpc.PutRequest(key=b"j", lease=22).SerializeToString(deterministic=True)
+    yield Command.AS_USER, wrap(Identity("root", machine.auth.revision), Command.PUT, put)
+    if version >= GUARDED_WORKERS:
+        for lease, field in ((20, "jobs"), (20, "other"), (21, "other"), (22, "jobs"), (23, "jobs")):
+            joins = [Join(lease, guard_key("queue", field))]
+            yield Command.MACHINE_WRITES, next_writes(machine, {}, TERM, joins)
+
+
 def _auth(machine: Machine, version: int) -> Iterator[Request]:
     def as_user(name: str, kind: int, request: Message | bytes, age: int = 0) -> Request:
         payload = request if isinstance(request, bytes) else request.SerializeToString(deterministic=True)
@@ -264,6 +278,13 @@ def _auth(machine: Machine, version: int) -> Iterator[Request]:
     yield as_user("ann", Command.PUT, rpc.PutRequest(key=b"a"), age=1)
     for kind, request in _one_of_each(machine, version):
         yield as_user("ann", kind, request)
+    yield from _workers(machine, version)
+    put = rpc.PutRequest(key=b"a", lease=20)
+    yield as_user("ann", Command.PUT, put)
+    yield as_user("ann", Command.TXN, rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)]))
+    for user, lease in (("ann", 20), ("ann", 21), ("root", 20)):
+        yield as_user(user, Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease))
+    yield Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=20, TTL=60)
     revocation = rpc.AuthRoleRevokePermissionRequest(role="writer", key=b"a", range_end=b"c")
     for method, message in (
         ("AuthStatus", b""), ("RoleList", b""), ("UserGet", rpc.AuthUserGetRequest(name="ann")),

@@ -1,0 +1,255 @@
+"""The lease of a job worker is protected by the permissions of its job table."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.machines_pb2 import CallManyRequest, CallManyResponse
+from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.sim.faults.operator import LOGIN, call_unary
+
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.membership import enable_auth
+from tests.support.net.statemachine.jobs import Queue, wait_for_counts
+from tests.support.net.statemachine.operations import export, importing, options, send_rows
+
+TTL = 5
+#: The prefixes that each user may read and write.
+PREFIXES = {
+    "worker": [b"machine/queue/jobs.", b"app/"],
+    "stranger": [b"app/", b"machine/other/jobs.", b"machine/queue/change"],
+}
+
+
+class Other(Queue, name="other"):
+    pass
+
+
+@dataclass
+class Users:
+    root: tercet.Client
+    worker: tercet.Client
+    stranger: tercet.Client
+
+
+@pytest.fixture(autouse=True)
+def silence_workers(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL, "tercet.work")  # a log record would read the real time
+
+
+def with_users(test: Callable[[Users], Awaitable[None]]) -> None:
+    async def main(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            client = db._client
+            for name, prefixes in PREFIXES.items():
+                await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="p"))
+                await call_unary(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=name))
+                membership = rpc.AuthUserGrantRoleRequest(user=name, role=name)
+                await call_unary(client, "Auth/UserGrantRole", membership)
+                for prefix in prefixes:
+                    permission: Any = {"permType": "READWRITE", "key": prefix, "range_end": prefix + b"\xff"}
+                    grant = rpc.AuthRoleGrantPermissionRequest(name=name, perm=permission)
+                    await call_unary(client, "Auth/RoleGrantPermission", grant)
+            await enable_auth(client)
+        async with AsyncExitStack() as stack:
+            clients = [
+                await stack.enter_async_context(env.connect(user=user, password=password))
+                for user, password in (LOGIN, ("worker", "p"), ("stranger", "p"))
+            ]
+            await test(Users(*clients))
+
+    with_cluster(main, options=options(Queue, Other))
+
+
+@asynccontextmanager
+async def running_job(users: Users) -> AsyncIterator[tercet.Attempt]:
+    """Yield the attempt of a job, and check that it outlasts the body by several TTLs."""
+    started, attempts = trio.open_memory_channel[tercet.Attempt](9)
+
+    async def task(key: int, value: str, held: tercet.Attempt) -> None:
+        started.send_nowait(held)
+        await trio.sleep_forever()
+
+    await users.root.call(Queue.add, [1])
+    async with users.worker.work(Queue.jobs, task, slots=1, ttl=TTL):
+        held = await attempts.receive()
+        yield held
+        await trio.sleep(3 * TTL)
+        assert not held.lost
+        assert (await users.root.call(Queue.status, 1)).attempts == 1
+
+
+async def join(db: tercet.Client, machine: type[Queue], lease_id: int) -> None:
+    method = definition_of(machine).job_tables["jobs"]["join"]
+    await call_machine(db._client, method, (lease_id, "node", 1, []), {})
+
+
+async def revoke(db: tercet.Client, lease_id: int) -> None:
+    await db._client.lease_revoke(lease_id)
+
+
+async def renew(db: tercet.Client, lease_id: int) -> None:
+    await db._client.lease_keep_alive_once(lease_id)
+
+
+async def attach(db: tercet.Client, lease_id: int) -> None:
+    await db._client.put(b"app/key", b"", lease=lease_id)
+
+
+async def attach_in_transaction(db: tercet.Client, lease_id: int) -> None:
+    put = rpc.RequestOp(request_put=rpc.PutRequest(key=b"app/key", lease=lease_id))
+    await call_unary(db._client, "KV/Txn", rpc.TxnRequest(success=[put]))
+
+
+@pytest.mark.parametrize("use", [revoke, renew, attach, attach_in_transaction])
+def test_stranger_can_use_a_plain_lease_but_not_that_of_a_worker(
+    use: Callable[[tercet.Client, int], Awaitable[None]],
+) -> None:
+    async def test(users: Users) -> None:
+        async with running_job(users) as held:
+            with pytest.raises(tercet.Rejected, match="permission denied"):
+                await use(users.stranger, held.lease.id)
+            await use(users.stranger, (await users.worker._client.lease_grant(TTL)).id)
+
+    with_users(test)
+
+
+@pytest.mark.parametrize("use", [revoke, renew, attach, attach_in_transaction])
+def test_worker_can_use_its_own_lease(use: Callable[[tercet.Client, int], Awaitable[None]]) -> None:
+    async def test(users: Users) -> None:
+        lease = await users.worker._client.lease_grant(TTL)
+        await join(users.worker, Queue, lease.id)
+        await use(users.worker, lease.id)
+
+    with_users(test)
+
+
+def test_stranger_cannot_join_another_table_with_the_lease_of_a_worker() -> None:
+    async def test(users: Users) -> None:
+        async with running_job(users) as held:
+            await join(users.worker, Queue, held.lease.id)  # as a retry would
+            with pytest.raises(tercet.Rejected, match="needs a lease of its own"):
+                await join(users.stranger, Other, held.lease.id)
+
+    with_users(test)
+
+
+@pytest.mark.parametrize("spoil", [revoke, attach])
+def test_worker_gets_no_job_with_a_lease_that_a_stranger_has_used(
+    spoil: Callable[[tercet.Client, int], Awaitable[None]],
+) -> None:
+    async def test(users: Users) -> None:
+        await users.root.call(Queue.add, [1])
+        lease = await users.worker._client.lease_grant(TTL)
+        await spoil(users.stranger, lease.id)
+        with pytest.raises(tercet.Rejected, match="needs a lease of its own"):
+            await join(users.worker, Queue, lease.id)
+        assert (await users.root.call(Queue.status, 1)).attempts == 0
+
+    with_users(test)
+
+
+async def join_other(db: tercet.Client, lease_id: int) -> None:
+    await join(db, Other, lease_id)
+
+
+@pytest.mark.parametrize("spoil", [revoke, attach, join_other])
+def test_only_one_of_a_join_and_a_strangers_concurrent_request_succeeds(
+    spoil: Callable[[tercet.Client, int], Awaitable[None]],
+) -> None:
+    async def request(send: Callable[[], Awaitable[None]], delay: float, successes: list[float]) -> None:
+        await trio.sleep(delay)
+        try:
+            await send()
+        except tercet.Rejected:
+            return
+        successes.append(delay)
+
+    async def race(users: Users, delay: float) -> None:
+        lease = await users.worker._client.lease_grant(600)
+        successes: list[float] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(request, lambda: join(users.worker, Queue, lease.id), 0.01, successes)
+            nursery.start_soon(request, lambda: spoil(users.stranger, lease.id), delay, successes)
+        assert len(successes) == 1
+
+    async def test(users: Users) -> None:
+        for step in range(40):
+            await race(users, step * 0.0005)
+
+    with_users(test)
+
+
+def test_joins_of_two_tables_in_one_entry_cannot_share_a_lease() -> None:
+    async def test(users: Users) -> None:
+        lease = await users.root._client.lease_grant(TTL)
+        calls = [{"machine": name, "method": "jobs.join"} for name in ("queue", "other")]
+        batch: Any = [call | {"arguments": [f'[{lease.id}, "node", 1, []]']} for call in calls]
+        response = await users.root._client.call(
+            "/tercetpb.Machines/CallMany", CallManyRequest(calls=batch), CallManyResponse.FromString
+        )
+        assert [len(group.failures) for group in response.groups] == [0, 1]
+
+    with_users(test)
+
+
+def test_join_waits_for_a_grant_that_the_leader_has_not_applied_yet() -> None:
+    async def test(users: Users) -> None:
+        await users.worker._client.lease_grant(TTL, lease_id=1)
+        await join(users.worker, Queue, 1)  # opens the session
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(join, users.worker, Queue, 2)
+            await trio.sleep(0.01)
+            await users.worker._client.lease_grant(TTL, lease_id=2)
+
+    with_users(test)
+
+
+def test_join_with_invalid_arguments_fails_as_any_call_does() -> None:
+    async def test(users: Users) -> None:
+        with pytest.raises(tercet.Rejected, match="Expected `int`"):
+            await users.worker.call("queue.jobs.join", "no lease", "node", 1, [])
+
+    with_users(test)
+
+
+def test_imported_copy_of_a_worker_does_not_take_its_lease() -> None:
+    async def test(users: Users) -> None:
+        async with running_job(users):
+            header, rows = await export(users.root, "queue")
+            # No member has a class for the copy, so nothing removes its workers.
+            await send_rows(users.root, importing(header, "copy"), rows)
+
+    with_users(test)
+
+
+def test_command_with_an_attempt_needs_permission_to_fetch_jobs() -> None:
+    async def test(users: Users) -> None:
+        async with running_job(users) as held:
+            with pytest.raises(tercet.Rejected, match="only a command with its held"):
+                await users.stranger.call(Queue.change, 1, "new")
+            with pytest.raises(tercet.Rejected, match="permission denied"):
+                await users.stranger.call(Queue.change, 1, "new", held=held)
+            await users.root.call(Queue.change, 1, "new", held=held)
+
+    with_users(test)
+
+
+def test_worker_revokes_its_lease_when_its_block_ends() -> None:
+    async def test(users: Users) -> None:
+        async with running_job(users):
+            pass
+        await wait_for_counts(users.root, 0, workers=0)
+        assert not await users.root._client.leases()
+
+    with_users(test)
