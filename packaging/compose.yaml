@@ -17,7 +17,7 @@ x-member: &member
 services:
   n1:
     <<: *member
-    command: [--name=n1, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
+    command: [--name=n1, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls, --trusted-network]
     ports:
       - "127.0.0.1:2379:2379"
     volumes:
@@ -25,7 +25,7 @@ services:
 
   n2:
     <<: *member
-    command: [--name=n2, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
+    command: [--name=n2, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls, --trusted-network]
     ports:
       - "127.0.0.1:22379:2379"
     volumes:
@@ -33,7 +33,7 @@ services:
 
   n3:
     <<: *member
-    command: [--name=n3, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls]
+    command: [--name=n3, "--peers=n1=n1,n2=n2,n3=n3", --peer-auto-tls, --trusted-network]
     ports:
       - "127.0.0.1:32379:2379"
     volumes:

@@ -29,6 +29,8 @@ _ALL_KEYS = b"\0"
 class LocalCluster:
     """A cluster of real processes on free loopback ports. It is ready when the ``with`` block starts.
 
+    It has no secret. If ``TERCET_SECRET`` may be set, connect with ``secret=False``.
+
     Args:
         members: The number of members, 1 to 9. They are named n1, n2, and so on.
         flags: Command-line arguments for every member, such as ``("--quota-backend-bytes", "100000")``.
@@ -40,7 +42,7 @@ class LocalCluster:
     Example::
 
         async def greet(endpoints):
-            async with tercet.connect(endpoints) as db:
+            async with tercet.connect(endpoints, secret=False) as db:
                 await db.put("greeting", "hello")
 
         with tercet.LocalCluster(members=1) as cluster:

@@ -177,7 +177,7 @@ class _Application:
         context = self.feature.context
         first = self.members.index(self.first_member)
         urls = (*context.endpoints[first:], *context.endpoints[:first])
-        db = connect(urls, timeout=self.bounds.call_seconds, world=context.world)
+        db = connect(urls, timeout=self.bounds.call_seconds, secret=False, world=context.world)
         async with rpc_client_of(db) as client:
             await self._run_node(_CONNECTED, client)
 

@@ -39,8 +39,8 @@ def with_checked_files(world: World, config: MemberConfig) -> MemberConfig:
 
 
 def _is_checked(settings: TlsSettings) -> bool:
-    # Automatic certificates are not verified, so they keep working after their expiry.
-    return not settings.empty and not settings.auto
+    # Automatic certificates are not verified, so they keep working after their expiry. A secret's have none.
+    return not settings.empty and not settings.auto and not settings.from_secret
 
 
 class _Warning(NamedTuple):

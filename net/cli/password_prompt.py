@@ -58,7 +58,7 @@ def _read_unbuffered(size: int) -> bytes:
     data = b""
     if sys.stdin is not None:  # None if the process was started with a closed standard input
         with suppress(OSError):  # nohup makes it unreadable
-            data = sys.stdin.buffer.read1(size)  # type: ignore[attr-defined]
+            data = sys.stdin.buffer.read1(size)  # type: ignore[union-attr]
     return data
 
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from pathlib import PurePath
+from typing import Literal
 
 from ..common.address import read_url
 from ..real.client_world import client_world
 from ..tls.context import ClientCredentials
 from ..tls.directory import client_tls, reject_plaintext
+from ..tls.secret import Secret, SecretArgument, find_secret
 from ..tls.settings import ClientTls
-from ..world import World
+from ..world import CURRENT_WORLD, World
 from .client import Client
 from .rpc.client import open_client
 from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
+from .rpc.connector import PROTOCOLS
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
 DEFAULT_ENDPOINT = "localhost:2379"
@@ -24,6 +27,7 @@ def connect(
     timeout: float = 5.0,
     user: str = "",
     password: str = "",
+    secret: str | Literal[False] | None = None,
     tls: str | PurePath | None = None,
     cacert: str = "",
     cert: str = "",
@@ -36,6 +40,7 @@ def connect(
 
     An omitted argument comes from ``etcdctl``'s variable of the same name, such as ``ETCDCTL_CACERT``. An
     endpoint without a scheme uses TLS if there is a TLS setting, or ``ETCDCTL_INSECURE_TRANSPORT`` is false.
+    With a secret, every endpoint uses TLS.
 
     The client stays with the cluster that sends its first response, and skips endpoints that have another
     cluster ID. If a restore changes the ID, calls raise ``ClusterMismatch``, and only a new client follows.
@@ -53,6 +58,9 @@ def connect(
         timeout: The timeout of each request, and of opening a watch, in seconds, > 0.
         user: The user name, if the cluster has authentication enabled.
         password: The user's password.
+        secret: The output of ``tercet secret``, or several, separated by commas. The client is then the user
+            ``root``, or ``user`` if that is given. None: use ``TERCET_SECRET`` or ``TERCET_SECRET_FILE``, if
+            set, unless the client has certificates. False: no secret. A simulation ignores it.
         tls: The directory of ``tercet certs``. The client presents the certificate of ``user`` if there is no
             password. Otherwise it presents the only client's there or, without one, a member's. None: use the
             next four arguments, which are for certificates from other sources.
@@ -69,7 +77,8 @@ def connect(
         The client, which must be entered before it is used.
 
     Raises:
-        ValueError: A duration is not positive, or an endpoint, a TLS setting or a file of ``tls`` is invalid.
+        ValueError: A duration is not positive, or an endpoint, the secret, a TLS setting or a file of ``tls``
+            is invalid.
         OSError: ``cacert``, ``cert`` or ``key`` cannot be read.
     """
     if timeout <= 0:
@@ -85,19 +94,27 @@ def connect(
         urls = [DEFAULT_ENDPOINT, *LOCAL_FALLBACKS]
         identity = ClusterIdentity(LOCAL_FALLBACKS)
     login = _credentials(environment, user, password)
-    if tls is None:
-        settings = _tls_settings(environment, cacert, cert, key, insecure_skip_tls_verify)
-        # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
-        if settings is not None and any(read_url(url).secure is not False for url in urls):
-            ClientCredentials(world, settings).context()  # report unusable files now, not after the timeout
-    else:
-        if cacert or cert or key or insecure_skip_tls_verify:
+    user, password = login or ("", "")
+    has_tls_arguments = bool(cacert or cert or key or insecure_skip_tls_verify)
+    if isinstance(secret, str) and (has_tls_arguments or tls is not None):
+        raise ValueError("secret= replaces tls, cacert, cert, key and insecure_skip_tls_verify: omit them")
+    if tls is not None:
+        if has_tls_arguments:
             raise ValueError("tls= replaces cacert, cert, key and insecure_skip_tls_verify: omit them")
         reject_plaintext(urls)
-        user, password = login or ("", "")
-        settings = client_tls(world, str(tls), "" if password else user)
-        if not password:
-            login = None  # the certificate authenticates the user
+        settings: ClientTls | None = client_tls(world, str(tls), "" if password else user)
+    else:
+        settings = _tls_settings(environment, cacert, cert, key, insecure_skip_tls_verify)
+        if shared := _secret_of(environment, secret, settings):
+            # If authentication is enabled after this client has tried to log in, it must not become root.
+            settings = world.cached(Secret.client_tls, shared, "" if password else user or "root")
+        # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
+        elif settings is not None and any(read_url(url).secure is not False for url in urls):
+            # Report unusable files now, not after the timeout.
+            ClientCredentials(world, settings, protocols=PROTOCOLS, cached=world.cached).context()
+    names_user = tls is not None or (settings is not None and settings.from_secret)
+    if names_user and not password:
+        login = None  # the certificate authenticates the user
     probe = timeout * PROBE_FRACTION
     keepalive = KeepaliveParams(dial=min(DEFAULT_KEEPALIVE.dial, probe), wait_for_settings=True, probe=probe)
     client = open_client(
@@ -110,6 +127,17 @@ def connect(
         identity=identity,
     )
     return Client(client, auto_sync_interval)
+
+
+def _secret_of(
+    environment: Mapping[str, str], given: SecretArgument, settings: ClientTls | None
+) -> Secret | None:
+    """Return the client's secret, or None. Certificates in ``settings`` precede that of the environment."""
+    is_simulated = CURRENT_WORLD.get(None) is not None  # its members have no secret either
+    has_certificates = settings is not None and settings != ClientTls()
+    if is_simulated or (given is None and has_certificates):
+        return None
+    return find_secret(environment, given)
 
 
 def _endpoint_urls(

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tercet.net.config.member_config import MemberConfig
+from tercet.net.tls.secret import Secret, SecretArgument, find_secret
+from tercet.net.tls.settings import TlsError
 
 from .flag_table import FLAGS, PRINT_AND_EXIT, TABLE, Effect, suggestion
 from .flag_values import parser_flag, read_value
@@ -32,15 +34,22 @@ class Startup:
     config: MemberConfig = field(default_factory=MemberConfig)
     warnings: tuple[str, ...] = ()
     machines: tuple[str, ...] = ()  # user state machines; see ``net.startup.state_machine_loader``
+    given: frozenset[str] = frozenset()  # the names of the flags that are set explicitly
 
 
-def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host: str = "") -> Startup:
+def parse(
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    default_host: str = "",
+    secret: SecretArgument = None,
+) -> Startup:
     """Parse and validate a member's command line.
 
     Args:
         arguments: The arguments without the program name.
-        environment: Only ``ETCD_*`` variables are read.
+        environment: Only ``ETCD_*`` variables and those of the secret are read.
         default_host: This host's externally reachable address, or "" if unknown.
+        secret: As for ``tercet.member``. It is no flag, so that no process list or message shows it.
 
     Raises:
         UsageError: The command line is malformed.
@@ -56,7 +65,12 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host
         return Startup("version", MemberConfig(reported_version=reported))
     warnings: list[str] = []
     given, config_file = _merge(given, environment, warnings)
-    startup = _startup(given, warnings, default_host)
+    is_proxy = given.get("proxy", "off") != "off"
+    try:
+        found = None if is_proxy else find_secret(environment, secret)
+    except TlsError as problem:
+        raise FlagError(str(problem)) from None
+    startup = _startup(given, warnings, default_host, found)
     if not config_file:
         _check_v2_deprecation(given, startup.config)
     return startup
@@ -112,15 +126,17 @@ def _flag_text(value: Value) -> str:
     return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
-def _startup(given: Mapping[str, Value], warnings: list[str], default_host: str) -> Startup:
+def _startup(
+    given: Mapping[str, Value], warnings: list[str], default_host: str, secret: Secret | None
+) -> Startup:
     """Resolve the settings into a configuration. Raises ``FlagError`` that names the offending flag."""
     try:
-        config = resolve(given, warnings, default_host)
+        config = resolve(given, warnings, default_host, secret)
     except FlagError as problem:
         raise FlagError(_with_flag(str(problem), given)) from None
     machines = given.get("machine", ())
     assert isinstance(machines, tuple)
-    return Startup("", config, tuple(dict.fromkeys(warnings)), machines)
+    return Startup("", config, tuple(dict.fromkeys(warnings)), machines, frozenset(given))
 
 
 #: Prefixes of etcd errors that mention a value but not its flag.
@@ -200,7 +216,7 @@ Run a cluster (read and write keys with tercetctl or any etcd client):
   cluster               run a local 3-member cluster; start here
   top                   monitor the leader, replication lag and fault tolerance
   backup                save a snapshot, and delete old ones as space requires
-  certs                 generate TLS certificates for members and clients
+  secret, certs         generate a cluster's secret, or TLS certificates
   dns                   serve the service registry over DNS
   gateway, grpc-proxy   run a TCP or gRPC proxy
   openapi               print the OpenAPI description of the JSON gateway

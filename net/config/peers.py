@@ -19,7 +19,7 @@ _REPLACED_FLAGS: Final = (
 _WILDCARD: Final = re.compile(r"(?<=//)(0\.0\.0\.0|\[::\])(?=:)")
 
 
-def expand_peers(given: Mapping[str, Value]) -> tuple[dict[str, str], dict[str, Value]]:
+def expand_peers(given: Mapping[str, Value], *, has_secret: bool) -> tuple[dict[str, str], dict[str, Value]]:
     """Return the peer URLs by name, and the flags with those that ``--peers`` implies.
 
     The flags lack ``listen-client-urls`` if the node has no client port. Raises ``FlagError``.
@@ -27,7 +27,7 @@ def expand_peers(given: Mapping[str, Value]) -> tuple[dict[str, str], dict[str, 
     for flag in _REPLACED_FLAGS:
         if given.get(flag):
             raise FlagError(f"--peers replaces --{flag}: omit one of them")
-    scheme = "https" if given.get("peer-cert-file") or given.get("peer-auto-tls") else "http"
+    scheme = "https" if has_secret or given.get("peer-cert-file") or given.get("peer-auto-tls") else "http"
     own_name = given.get("name", "default")
     own = None
     urls: dict[str, str] = {}

@@ -16,6 +16,7 @@ from tercet.net.common.compatibility import behavior_of
 from tercet.net.config.member_config import MemberConfig, ProxyMode
 from tercet.net.telemetry.log import LEVELS
 from tercet.net.telemetry.log_rotation import Rotation, read_rotation
+from tercet.net.tls.secret import Secret
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings, check_settings
 
 from .feature_gates import gate_flags, gate_states
@@ -24,6 +25,7 @@ from .flag_values import check_url, read_value
 from .goflags.go_format import parse_duration
 from .goflags.parser import FlagError, Value
 from .peers import expand_peers
+from .secret import reject_certificates, with_secret
 from .tls_dir import check_encrypted, expand_tls_dir
 
 ELECTION_MS_MAX: Final = 50_000  # Fixed: the range of a flag.
@@ -120,19 +122,24 @@ class _Values:
         return value
 
 
-def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str = "") -> MemberConfig:
+def resolve(
+    given: Mapping[str, Value], warnings: list[str], default_host: str = "", secret: Secret | None = None
+) -> MemberConfig:
     """Apply defaults, validate and build the configuration. Raises ``FlagError`` with etcd's wording.
 
     Args:
         given: The explicitly set values, by flag name.
         warnings: Startup warnings are appended to this list.
         default_host: This host's externally reachable address, or "" if unknown.
+        secret: The cluster's secret, or None.
     """
+    if secret is not None:
+        reject_certificates(given)
     if given.get("tls-dir"):
         given = expand_tls_dir(given)
     peers: dict[str, str] = {}
     if given.get("peers"):
-        peers, given = expand_peers(given)
+        peers, given = expand_peers(given, has_secret=secret is not None)
     values = _Values(given)
     if default_host and not peers:
         values.advertise(default_host)
@@ -150,17 +157,17 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
         raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
     client_tls = _client_tls(values)
     peer_tls = _peer_tls(values)
-    _check_tls(values, client_tls, peer_tls, warnings)
+    _check_tls(values, client_tls, peer_tls, warnings, has_secret=secret is not None)
     config = replace(_configure(values, client_tls, peer_tls, warnings), peers=peers)
     if "reject-cross-origin" in given:
         config = replace(config, checks_host_on_all_ports=config.reject_cross_origin)
-    elif peers:  # a default must not fail the probes that reach the metrics port by an unlisted address
+    elif peers or secret:  # a default must not fail the probes that reach the metrics port by any address
         config = replace(config, reject_cross_origin=True)
     if not values.has_client_port:
         config = replace(config, listen_client_urls=(), advertise_client_urls=())
     if config.tls_dir:
         check_encrypted(config)
-    return config
+    return config if secret is None else with_secret(config, secret)
 
 
 def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
@@ -355,7 +362,9 @@ def _peer_tls(values: _Values) -> TlsSettings:
     )
 
 
-def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
+def _check_tls(
+    values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str], *, has_secret: bool
+) -> None:
     """Require certificates for TLS URLs, and warn about TLS settings that have no effect."""
     client_urls = [url for name in _LISTEN_CLIENT for url in values.texts(name)]
     peer_urls = values.texts("listen-peer-urls")
@@ -365,6 +374,8 @@ def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings
         check_settings(peer, in_use=not peer.empty or any(map(_is_secure, peer_urls)))
     except TlsError as problem:
         raise FlagError(str(problem)) from None
+    if has_secret:  # it gives every port a certificate
+        return
     for url in client_urls:
         if _is_secure(url) and not client.usable:
             missing = "TLS key/cert (--cert-file, --key-file) must be provided for"

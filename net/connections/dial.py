@@ -6,9 +6,10 @@ import errno
 import math
 
 from ..common.address import Address, read_url
+from ..tls import mismatch
 from ..tls.connection import TlsConnection
 from ..tls.context import ClientCredentials, read_file
-from ..tls.settings import ClientTls, TlsError
+from ..tls.settings import ClientTls, TlsError, uses_tls
 from ..tls.verify import CertificateRejected, check_allowed, check_revoked
 from ..world import Connection, Listener, World
 from .http_client import open_tunnel
@@ -19,6 +20,13 @@ async def listen(world: World, address: Address) -> Listener:
     if address.path:
         return await world.net.listen_unix(address.path)
     return await world.net.listen(address.host, address.port)
+
+
+def log_unexpected_tls(world: World, connection: Connection, first_bytes: bytes) -> None:
+    """Log a warning if an accepted connection, after any TLS of its own port, starts a TLS handshake."""
+    if first_bytes.startswith(mismatch.HANDSHAKE_RECORD):
+        fields = {"remote-addr": connection.remote, "error": mismatch.UNEXPECTED_TLS}
+        world.probe.log("warn", "rejected connection", **fields)
 
 
 class Dialer:
@@ -44,8 +52,10 @@ class Dialer:
         self._world = world
         self._proxy = proxy
         self._crl_file = crl_file
-        self._secure_by_default = tls is not None
-        self._credentials = ClientCredentials(world, tls or ClientTls(), protocols=protocols)
+        self._tls = tls
+        self._credentials = ClientCredentials(
+            world, tls or ClientTls(), protocols=protocols, cached=world.cached
+        )
 
     async def dial(self, url: str, *, first_address: int = 0, timeout: float = math.inf) -> Connection:
         """Connect, with a TLS handshake if the URL requires one.
@@ -63,7 +73,7 @@ class Dialer:
 
     def uses_tls(self, address: Address) -> bool:
         """Return whether ``dial`` uses TLS for an address."""
-        return self._secure_by_default if address.secure is None else address.secure
+        return uses_tls(self._tls, address)
 
     def verifies(self, url: str) -> bool:
         """Return whether ``dial`` verifies the certificate of the server at a URL. False if it is invalid."""
@@ -104,8 +114,15 @@ class Dialer:
         except TlsError as problem:
             raise ConnectionAbortedError(str(problem)) from None
         name = settings.server_name or address.server_name
-        tls = TlsConnection(transport, context, server_name=name)
-        await tls.handshake(self._check_certificate)
+        if not settings.from_secret:
+            tls = TlsConnection(transport, context, server_name=name)
+            await tls.handshake(self._check_certificate)
+            return tls
+        tls = TlsConnection(transport, context, server_name=name, explain=mismatch.read_error)
+        try:
+            await tls.handshake(self._check_certificate)
+        except OSError as problem:
+            raise mismatch.dial_error(problem) from None
         return tls
 
     def _check_certificate(self, tls: TlsConnection) -> None:

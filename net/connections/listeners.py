@@ -7,7 +7,6 @@ each connection selects the protocol; plaintext-only ports skip this check.
 
 from __future__ import annotations
 
-import ipaddress
 import posixpath
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -20,7 +19,7 @@ from ..tls.auto import with_certificate
 from ..tls.context import CLIENT_PORT_PROTOCOLS, ServerCredentials
 from ..tls.listener import TlsListener
 from ..tls.settings import TlsError, TlsSettings
-from ..world import CURRENT_WORLD, Listener, World
+from ..world import Listener, World
 from .connection_limits import ConnectionLimiter, divide_descriptors
 from .dial import listen
 
@@ -43,28 +42,6 @@ def with_auto_certificates(world: World, config: MemberConfig) -> MemberConfig:
 def _hosts(urls: Sequence[str]) -> list[str]:
     """Return the host of each URL, without the zone of an IPv6 address."""
     return [(urlsplit(url).hostname or "").partition("%")[0] for url in urls]
-
-
-def warn_if_unauthenticated(world: World, port_name: str, urls: Sequence[str], tls: TlsSettings) -> None:
-    """Log the listen URLs that other hosts can use without a certificate, except in a simulation."""
-    exposed = []
-    for url in urls:
-        address = read_url(url)
-        needs_certificate = address.secure and tls.wants_client_certificates
-        if not needs_certificate and not _is_local(address):
-            exposed.append(url)
-    if exposed and CURRENT_WORLD.get(None) is None:
-        world.probe.log(
-            "warn", f"the {port_name} port is unauthenticated: any host that reaches it controls all data",
-            urls=",".join(exposed), hint="run 'tercet certs', and set --tls-dir (tls= in Python)",
-        )  # fmt: skip
-
-
-def _is_local(address: Address) -> bool:
-    try:
-        return ipaddress.ip_address(address.host).is_loopback
-    except ValueError:
-        return bool(address.path) or address.host == "localhost"
 
 
 class Listeners:
@@ -104,17 +81,19 @@ class Listeners:
             origin = f"The address comes from --{flag}={','.join(urls)}"
             if config.peers and flag in ("listen-peer-urls", "listen-client-urls"):
                 origin += f", which by default follows the address of {config.name} in peers"
+            is_private = config.serves_only_own_user and listeners is not self.metrics
             for addresses in _group_by_port(urls):
                 with _add_note_on_error(origin):
-                    listeners.append(await self._bind(addresses, credentials))
+                    listeners.append(await self._bind(addresses, credentials, is_private=is_private))
         self._log_tls("client", config.client_tls)
         self._log_tls("peer", config.peer_tls)
-        if config.peers:
-            warn_if_unauthenticated(self._world, "peer", config.listen_peer_urls, config.peer_tls)
 
     def _log_tls(self, name: str, settings: TlsSettings) -> None:
         """Log the TLS settings of the client or peer ports in etcd's words, if there are any."""
         if settings.empty:
+            return
+        if settings.from_secret:
+            self._world.probe.log("info", f"starting with {name} TLS", source="the cluster's secret")
             return
         fields = {
             "cert": settings.cert_file,
@@ -125,14 +104,25 @@ class Listeners:
         }
         self._world.probe.log("info", f"starting with {name} TLS", **fields)
 
-    async def _bind(self, addresses: list[Address], credentials: ServerCredentials) -> Listener:
-        """Return one listener for URLs that share a port. It accepts TLS, plaintext or both, as they do."""
+    async def _bind(
+        self, addresses: list[Address], credentials: ServerCredentials, *, is_private: bool
+    ) -> Listener:
+        """Return one listener for URLs that share a port. It accepts TLS, plaintext or both, as they do.
+
+        With ``is_private``, it admits only this process's user and root, unless it requires a certificate.
+        """
         secure = [address for address in addresses if address.secure]
         if secure:
             _require_certificate(secure[0], credentials.settings)
             with _add_note_on_error(_certificate_advice(credentials.settings)):
                 credentials.context()  # fail early on invalid certificate files
         listener = await listen(self._world, addresses[0])
+        if is_private and not all(map(credentials.settings.requires_certificate, addresses)):
+            try:
+                listener = self._world.admit_only_own_user(listener)
+            except OSError:
+                listener.close()
+                raise
         if not secure:
             return listener
         has_plaintext_url = len(secure) < len(addresses)

@@ -10,6 +10,7 @@ _Path = str | PurePath | None
 class MemberOptions(TypedDict, total=False):
     """The flags that applications use; see ``tercet --help-flags``. A duration is a text such as "5s"."""
 
+    trusted_network: bool
     data_dir: _Path
     wal_dir: _Path
     snapshot_count: int

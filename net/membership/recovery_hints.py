@@ -290,6 +290,8 @@ def _initial_cluster_text(local_name: str, local: MemberView, others: Sequence[M
 def _tls_flags(config: MemberConfig) -> list[str]:
     """Return the flags with which ``tercetctl`` reaches members that are configured like this one."""
     tls = config.client_tls
+    if tls.from_secret:  # ``tercetctl`` reads it from the same variable
+        return []
     flags = ["--insecure-skip-tls-verify"] if tls.auto and not tls.trusted_ca_file else []
     if tls.trusted_ca_file:
         flags += ["--cacert", tls.trusted_ca_file]

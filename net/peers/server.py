@@ -57,6 +57,7 @@ from ..connections.channel import (
     read_frames,
     until_error,
 )
+from ..connections.dial import log_unexpected_tls
 from ..replica.incarnation_guard import Unverified
 from ..replica.replica import Replica
 from ..world import Connection, World
@@ -205,6 +206,7 @@ class PeerServer:
         """Serve a connection that did not begin with the peer protocol, if it may be HTTP."""
         if prefix.startswith(_ETCD_REQUESTS):
             self._warn("rejected a peer connection", connection, _ETCD_PEER)
+        log_unexpected_tls(self._world, connection, prefix)
         may_start_with_method = prefix[:1].isalpha()
         if self._http_handler is not None and may_start_with_method:
             await self._http_handler(connection, prefix)
@@ -432,6 +434,7 @@ async def serve_before_start(
     """Serve a connection to the peer port of a node that takes no part in Raft, for at most ``seconds``."""
     with world.clock.timeout(seconds), suppress(PeerProtocolError, *_CONNECTION_ERRORS):
         prefix = await _read_prefix(connection)
+        log_unexpected_tls(world, connection, prefix)
         if prefix.startswith(MAGIC):
             frames = await _read_first_frames(connection, FrameDecoder(), prefix.removeprefix(MAGIC))
             if not frames or await _reject_other_version(world, connection, frames[0]):

@@ -14,6 +14,7 @@ from typing import Final
 
 from ..common import portable
 from ..common.python_command import python_command
+from ..common.secret_variables import without_secret
 
 #: The command that runs this installation of Tercet.
 TERCET: Final = python_command("-m", "tercet")
@@ -47,7 +48,7 @@ def member_flags(
 
 def environment() -> dict[str, str]:
     """Return the environment without the variables that configure members or clients."""
-    return {key: value for key, value in os.environ.items() if not key.startswith("ETCD")}
+    return {key: value for key, value in without_secret(os.environ).items() if not key.startswith("ETCD")}
 
 
 def spawn(

@@ -26,6 +26,7 @@ from ..world import Probe, World
 from .cgroup import has_free_memory
 from .disk import working_directory
 from .log_file import RealLogFile
+from .own_user import admit_only_own_user
 from .user_code import WALL_FACTOR, ThreadedUserCode
 from .watchdog import Watchdog
 from .world import Failpoint, real_world
@@ -75,6 +76,7 @@ def member_world(
     world = replace(
         world, open_log=lambda _, path: RealLogFile(str(directory / path), config.audit_log_rotation)
     )
+    world = replace(world, admit_only_own_user=partial(admit_only_own_user, world.probe))
 
     def may_allocate(size: int) -> bool:
         return not Safeguard.RESPONSE_MEMORY.is_enabled(world.environment) or has_free_memory(size)

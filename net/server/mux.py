@@ -21,6 +21,7 @@ from tercet.core.wire.http2.streams import Stream, UnaryRequest
 
 from ..common.call import Methods
 from ..common.work import Wait, WorkReport
+from ..connections.dial import log_unexpected_tls
 from ..connections.handler_errors import Http1Handler
 from ..replica.startup_gate import StartupGate
 from ..world import Connection, World
@@ -105,7 +106,9 @@ class ClientServer(ServerState):
             if first_bytes.startswith(_HTTP2_MAGIC):
                 if self._gate is None or await self._gate.wait():
                     await self._serve_http2(transport, first_bytes)
-            elif first_bytes and self._http1 is not None:
+                return
+            log_unexpected_tls(self.world, transport, first_bytes)
+            if first_bytes and self._http1 is not None:
                 await self._http1(self.world, transport, first_bytes)
         finally:
             transport.close()

@@ -19,6 +19,7 @@ from tercet.core.errors import Rejected
 from tercet.core.etcd.data_dir import LOG_NAME, log_file, restored_buckets, store_file, store_name
 from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
+from tercet.core.lifecycle import has_address
 from tercet.core.members import MemberView
 
 from ..common.safeguards import Safeguard
@@ -189,8 +190,9 @@ def _restored_cluster_id(source: Import, members: list[MemberView], token: str) 
     """Return the ID that the snapshot records if the members replace its cluster, or else etcd's hash."""
     if source.cluster_id() and token == RestoreOptions().initial_cluster_token:
         saved_urls = {url for member in source.state().members for url in member.peer_urls or ()}
-        # The original's clients must not follow a copy at other addresses, such as one for a test.
-        if all(saved_urls.issuperset(member.peer_urls) for member in members):
+        # The original's clients must not follow a copy at other addresses, such as one for a test. The
+        # scheme does not count, because a secret decides it.
+        if all(has_address(saved_urls, url) for member in members for url in member.peer_urls):
             return source.cluster_id()
     return cluster_id(tuple(member.id for member in members))
 

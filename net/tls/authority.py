@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from .directory import MEMBER_ISSUER
-
+#: The common name of the intermediate CA; see ``net.tls.directory``.
+MEMBER_ISSUER: Final = "tercet members"
 #: A new certificate is also valid on a host whose clock is this far behind.
 _BACKDATING: Final = timedelta(minutes=5)
 _PEM: Final = serialization.Encoding.PEM
@@ -51,40 +51,62 @@ class Authority:
         self.expiry = self._certificate.not_valid_after_utc
 
     @classmethod
-    def create(cls, name: str, now: float, days: int) -> Authority:
-        """Create a CA that expires ``days`` after ``now`` (Unix seconds)."""
-        key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    def create(cls, name: str, now: float, days: int, scalar: int | None = None) -> Authority:
+        """Create a CA that expires ``days`` after ``now`` (Unix seconds).
+
+        ``scalar`` is its private key on the curve P-256. None: a random one.
+        """
+        curve = ec.SECP256R1()
+        key = ec.generate_private_key(curve) if scalar is None else ec.derive_private_key(scalar, curve)
+        subject = _common_name(name)
         builder = _unsigned_certificate(subject, subject, key, now, days, is_ca=True)
         return cls(_signed(builder, key, key))
 
     def sign(self, name: str, hosts: Sequence[str], now: float, days: float) -> Pair:
         """Issue a certificate with the common name ``name``: a member's, or without ``hosts`` a client's.
 
-        A member's is followed by that of the intermediate CA (``net.tls.directory``). That CA has a name of
-        its own but this CA's key, so there is only one secret, and all of its certificates are equivalent.
+        A member's is followed by ``member_issuer``. With the name "", the certificate identifies no user.
         """
-        identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
-        root = self._certificate.subject
-        issuer = root
-        chain = b""
-        if hosts:
-            issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, MEMBER_ISSUER)])
-            builder = _unsigned_certificate(issuer, root, self._key, now, days, is_ca=True)
-            builder = builder.add_extension(identifier, critical=False)
-            chain = _signed(builder, self._key, self._key).certificate
+        issuer = _common_name(MEMBER_ISSUER) if hosts else self._certificate.subject
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        subject = _common_name(name) if name else _organization("tercet")
         builder = _unsigned_certificate(subject, issuer, key, now, days, is_ca=False)
-        builder = builder.add_extension(identifier, critical=False)
-        leaf = _signed(_with_hosts(builder, hosts), key, self._key)
+        leaf = _signed(_with_hosts(self._with_identifier(builder), hosts), key, self._key)
+        chain = self.member_issuer(now, days) if hosts else b""
         return Pair(leaf.certificate + chain, leaf.key)
+
+    def member_issuer(self, now: float, days: float) -> bytes:
+        """Issue a certificate of the intermediate CA (``net.tls.directory``).
+
+        That CA has a name of its own but this CA's key, so there is only one key to protect, and all of its
+        certificates are equivalent.
+        """
+        subject = _common_name(MEMBER_ISSUER)
+        builder = _unsigned_certificate(subject, self._certificate.subject, self._key, now, days, is_ca=True)
+        return _signed(self._with_identifier(builder), self._key, self._key).certificate
+
+    def is_subject_of(self, certificate: x509.Certificate) -> bool:
+        """Return whether a certificate has this CA's key."""
+        return certificate.public_key() == self._key.public_key()
+
+    def _with_identifier(self, builder: x509.CertificateBuilder) -> x509.CertificateBuilder:
+        """Name the signing key, which tells two trusted CAs of the same name apart."""
+        identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return builder.add_extension(identifier, critical=False)
+
+
+def _common_name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _organization(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, name)])
 
 
 def self_signed(hosts: Sequence[str], now: float, days: int) -> Pair:
     """Create a self-signed certificate, as etcd does for ``--auto-tls``."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
+    name = _organization("etcd")
     builder = _unsigned_certificate(name, name, key, now, days, is_ca=False)
     return _signed(_with_hosts(builder, hosts), key, signer=key)
 

@@ -9,23 +9,10 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from typing import NamedTuple
 
-from .context import ClientCredentials, ServerCredentials, peer_client_tls, read_file
+from .context import ClientCredentials, ServerCredentials, peer_client_tls, read_files
+from .memory_files import MemoryFiles
 from .settings import HasDisk, TlsError, TlsSettings
-
-
-class _Contents(NamedTuple):
-    """Files in memory. It implements ``HasDisk``."""
-
-    by_path: dict[str, bytes]
-
-    @property
-    def disk(self) -> _Contents:
-        return self
-
-    def read(self, path: str) -> bytes:
-        return self.by_path[path]
 
 
 class CheckedFiles:
@@ -48,7 +35,7 @@ class CheckedFiles:
         self._verify = verify
         own = (settings.cert_file, settings.key_file, settings.client_cert_file, settings.client_key_file)
         self._paths = [path for path in (*own, settings.trusted_ca_file, ca_file) if path]
-        self._accepted: _Contents | None = None
+        self._accepted: MemoryFiles | None = None
         self._error = ""  # of the last reload that had a free descriptor
 
     def in_use(self) -> HasDisk:
@@ -57,7 +44,7 @@ class CheckedFiles:
     def reload(self, *, even_if_unchanged: bool = False) -> str:
         """See ``TlsFiles.reload``."""
         try:
-            contents = _Contents({path: read_file(self._world, path) for path in self._paths})
+            contents = read_files(self._world, self._paths)
             if even_if_unchanged or contents != self._accepted:
                 self._check(contents)
         except OSError as problem:
@@ -71,7 +58,7 @@ class CheckedFiles:
             self._error = ""
         return self._error
 
-    def _check(self, contents: _Contents) -> None:
+    def _check(self, contents: MemoryFiles) -> None:
         if self._verify is not None:
             self._verify(contents)
         if contents != self._accepted:  # loading does not depend on the time

@@ -1,6 +1,6 @@
-"""``tercet certs``: create a CA and certificates for members and clients in a directory.
+"""``tercet secret``, and ``tercet certs``, which creates a CA and certificates in a directory.
 
-Existing files are kept, so the command can be rerun to add a member or a client.
+Existing files are kept, so ``tercet certs`` can be rerun to add a member or a client.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Final
 
 import click
+from cryptography import x509
 
 from ..common import portable
 from .authority import Authority, Pair, to_pkcs12
+from .secret import AUTHORITY_NAME, SECRET_BYTES, find_secret
 
 AUTHORITY_DAYS: Final = 3650
 _REPLACE_ADVICE: Final = 'follow the runbook "Replace the CA"'
@@ -60,7 +62,10 @@ def _load_or_create_authority(directory: Path, *, renew: bool) -> Authority:
             raise ValueError(f"the CA {certificate} expired on {authority.expiry.date()}: {_REPLACE_ADVICE}")
         return authority
     if certificate.exists():
-        raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
+        raise ValueError(
+            f"{key} is missing: the CA key is required to sign more certificates. For a cluster with a "
+            "secret, pass --from-secret"
+        )
     if renew:
         raise ValueError(
             f"{certificate} is missing, and --renew needs the cluster's CA: set --out to the directory of its"
@@ -71,6 +76,32 @@ def _load_or_create_authority(directory: Path, *, renew: bool) -> Authority:
     _write_pair(directory, "ca", authority.pair)
     click.echo(f"{certificate}  a new CA, which no existing cluster trusts")
     return authority
+
+
+def _export_authority(directory: Path) -> Authority:
+    """Write the certificates of the secret's CAs, but no key. Return the CA that signs."""
+    secret = find_secret(os.environ)
+    if secret is None:
+        raise ValueError("--from-secret needs the cluster's secret in TERCET_SECRET or TERCET_SECRET_FILE")
+    authorities = secret.authorities()
+    path = directory / "ca.crt"
+    if (directory / "ca.key").exists() or (path.exists() and not _is_export_of(authorities, path)):
+        raise ValueError(f"{directory} has another CA than that of the secret: set --out to a new directory")
+    directory.mkdir(parents=True, exist_ok=True)
+    _write_file(path, b"".join(authority.pair.certificate for authority in authorities), 0o644)
+    click.echo(f"{path}  the CA of the secret")
+    return authorities[0]
+
+
+def _is_export_of(authorities: list[Authority], path: Path) -> bool:
+    """Return whether a CA file has one of the CAs, and otherwise only those of secrets, as in a rotation."""
+    try:
+        certificates = x509.load_pem_x509_certificates(path.read_bytes())
+    except ValueError:
+        return False
+    subjects = {certificate.subject.rfc4514_string() for certificate in certificates}
+    is_shared = any(ca.is_subject_of(certificate) for ca in authorities for certificate in certificates)
+    return is_shared and subjects == {f"CN={AUTHORITY_NAME}"}
 
 
 def _issue(
@@ -118,7 +149,7 @@ def _parse_member(text: str) -> tuple[str, tuple[str, ...]]:
 
 def _instructions(directory: Path, members: list[str], clients: list[str]) -> str:
     """Return the text that shows the flags for using the first member's and client's certificates."""
-    lines = ["", f'In Python, pass tls="{directory}" to tercet.member and tercet.connect.']
+    lines = []
     if members:
         lines += [
             "",
@@ -132,8 +163,22 @@ def _instructions(directory: Path, members: list[str], clients: list[str]) -> st
             f"Connect as {name} with:",
             f"  --cacert {directory}/ca.crt --cert {directory}/{name}.crt --key {directory}/{name}.key",
         ]
-    lines += ["", f"Do not copy {directory}/ca.key to the members: it can impersonate any member or client."]
+    if (directory / "ca.key").exists():  # a secret's CA has no such file
+        lines = ["", f'In Python, pass tls="{directory}" to tercet.member and tercet.connect.', *lines, ""]
+        lines += [f"Do not copy {directory}/ca.key to the members: it can impersonate any member or client."]
     return "\n".join(lines)
+
+
+@click.command("secret")
+def secret() -> None:
+    """Print a new secret, which closes a cluster to everyone who lacks it.
+
+    Run this once for a cluster. Give the output to its nodes, clients and tools as TERCET_SECRET, or in the
+    file that TERCET_SECRET_FILE names. They then use mutual TLS, and each of them is an administrator.
+
+    To replace a secret, give them OLD,NEW, then NEW,OLD, and then NEW. Finish each step everywhere first.
+    """
+    click.echo(secrets.token_hex(SECRET_BYTES))
 
 
 @click.command("certs")
@@ -141,6 +186,8 @@ def _instructions(directory: Path, members: list[str], clients: list[str]) -> st
               help="A member with its host names and addresses; may be repeated.")  # fmt: skip
 @click.option("--client", "clients", multiple=True, metavar="USER",
               help="A client that authenticates as USER if auth is enabled; may be repeated.")  # fmt: skip
+@click.option("--from-secret", is_flag=True,
+              help="Sign the clients with TERCET_SECRET, for programs such as etcdctl.")  # fmt: skip
 @click.option("--browser", is_flag=True,
               help="Also write each client's certificate as USER.p12, for a browser.")  # fmt: skip
 @click.option("--out", "directory", default="certs", show_default=True, type=click.Path(path_type=Path),
@@ -150,21 +197,33 @@ def _instructions(directory: Path, members: list[str], clients: list[str]) -> st
 @click.option("--renew", is_flag=True,
               help="Replace certificates, using the existing CA; running members reload them.")  # fmt: skip
 def certs(
-    members: tuple[str, ...], clients: tuple[str, ...], browser: bool, directory: Path, days: int, renew: bool
+    members: tuple[str, ...],
+    clients: tuple[str, ...],
+    from_secret: bool,
+    browser: bool,
+    directory: Path,
+    days: int,
+    renew: bool,
 ) -> None:
     """Make an authority and certificates for members and clients.
 
     \b
     tercet certs --member n1=10.0.0.1 --member n2=10.0.0.2 --member n3=10.0.0.3 --client root
+    tercet certs --from-secret --client root
     """
     member_hosts = [_parse_member(text) for text in members]
     users = [_check_name(text) for text in clients]
+    if from_secret and (member_hosts or not users):
+        raise click.UsageError("--from-secret needs a --client, and no --member: members use the secret")
     if not member_hosts and not users:
         raise click.UsageError("specify at least one --member or --client")
     if browser and not users:
         raise click.UsageError("--browser needs a --client, for example: --client alice --browser")
     try:
-        authority = _load_or_create_authority(directory, renew=renew)
+        if from_secret:
+            authority = _export_authority(directory)
+        else:
+            authority = _load_or_create_authority(directory, renew=renew)
         for name, hosts in member_hosts:
             _issue(authority, directory, name, hosts, days, renew=renew)
         for user in users:

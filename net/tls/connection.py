@@ -37,6 +37,7 @@ class TlsConnection:
         server_side: True for an accepted connection.
         server_name: the dialed host, for SNI and certificate verification.
         early: bytes already received from the transport.
+        explain: Returns the error to raise for a TLS error of a read, such as the peer's alert.
     """
 
     def __init__(
@@ -47,9 +48,11 @@ class TlsConnection:
         server_side: bool = False,
         server_name: str | None = None,
         early: bytes = b"",
+        explain: Callable[[OSError], OSError] = lambda problem: problem,
     ) -> None:
         """Connect OpenSSL to two memory buffers. Nothing is sent before ``handshake``."""
         self._transport = transport
+        self._explain = explain
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         if early:
@@ -270,7 +273,7 @@ class TlsConnection:
                 break
             except ssl.SSLError as problem:
                 if not _is_unexpected_eof(problem):
-                    raise
+                    raise self._explain(problem) from None
                 if parts:
                     break
                 raise ConnectionResetError(

@@ -7,11 +7,14 @@ A member instead keeps its last good files (``net.tls.checked_files``), and ther
 
 from __future__ import annotations
 
+import operator
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
+from ..common.cache import Cached
 from .load_pem import load_chain
+from .memory_files import MemoryFiles
 from .settings import ClientTls, HasDisk, TlsError, TlsFiles, TlsSettings, openssl_ciphers, tls_version
 
 #: HTTP/1.1 is preferred: clients that offer both are browsers or curl, and gRPC offers only h2.
@@ -26,6 +29,11 @@ def read_file(world: HasDisk, path: str) -> bytes:
         reason = (problem.strerror or str(problem)).lower()
         operation = "read" if isinstance(problem, IsADirectoryError) else "open"  # Go's wording
         raise OSError(problem.errno, f"{operation} {path}: {reason}") from None
+
+
+def read_files(world: HasDisk, paths: Iterable[str]) -> MemoryFiles:
+    """Return a copy of the files in memory. Raises as ``read_file`` does."""
+    return MemoryFiles(tuple((path, read_file(world, path)) for path in paths))
 
 
 def _reloaded(world: HasDisk, files: TlsFiles | None) -> HasDisk:
@@ -82,12 +90,26 @@ class ServerCredentials:
 
 
 class ClientCredentials:
-    """Client-side credentials."""
+    """Client-side credentials.
 
-    def __init__(self, world: HasDisk, settings: ClientTls, *, protocols: Sequence[str] = ()) -> None:
+    Args:
+        cached: Shares a context among the clients with equal files, which then must not change it. Building
+            one costs more than several handshakes. None: this client has its own.
+    """
+
+    def __init__(
+        self,
+        world: HasDisk,
+        settings: ClientTls,
+        *,
+        protocols: Sequence[str] = (),
+        cached: Cached | None = None,
+    ) -> None:
         self.settings = settings
         self._world = world
-        self._protocols = list(protocols)
+        self._protocols = tuple(protocols)
+        # The system's CAs are not among the files, so a shared context would never see them change.
+        self._call: Cached = cached if cached is not None and settings.ca_file else operator.call
         self._loaded_files: tuple[bytes, bytes, bytes] | None = None
         self._context: ssl.SSLContext | None = None
 
@@ -106,27 +128,29 @@ class ClientCredentials:
             read_file(source, settings.ca_file) if settings.ca_file else b"",
         )
         if self._context is None or files != self._loaded_files:
-            self._context = self._build(*files)
+            self._context = self._call(_client_context, settings, self._protocols, *files)
             self._loaded_files = files
         return self._context
 
-    def _build(self, certificate: bytes, key: bytes, authorities: bytes) -> ssl.SSLContext:
-        """Create a context from PEM data. As in Go, only SANs count as host names. Raises ``TlsError``."""
-        settings = self.settings
-        context = _context(
-            ssl.PROTOCOL_TLS_CLIENT, settings.min_version, settings.max_version, settings.cipher_suites
-        )
-        if settings.cert_file:
-            load_chain(context, certificate, key)
-        if settings.insecure_skip_verify:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
-        else:
-            context.hostname_checks_common_name = False
-            _trust(context, settings.ca_file, authorities, ssl.Purpose.SERVER_AUTH)
-        if self._protocols:
-            context.set_alpn_protocols(self._protocols)
-        return context
+
+def _client_context(
+    settings: ClientTls, protocols: tuple[str, ...], certificate: bytes, key: bytes, authorities: bytes
+) -> ssl.SSLContext:
+    """Create a context from PEM data. As in Go, only SANs count as host names. Raises ``TlsError``."""
+    context = _context(
+        ssl.PROTOCOL_TLS_CLIENT, settings.min_version, settings.max_version, settings.cipher_suites
+    )
+    if settings.cert_file:
+        load_chain(context, certificate, key)
+    if settings.insecure_skip_verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        context.hostname_checks_common_name = False
+        _trust(context, settings.ca_file, authorities, ssl.Purpose.SERVER_AUTH)
+    if protocols:
+        context.set_alpn_protocols(protocols)
+    return context
 
 
 def peer_client_tls(settings: TlsSettings) -> ClientTls:
@@ -144,6 +168,7 @@ def peer_client_tls(settings: TlsSettings) -> ClientTls:
         min_version=settings.min_version,
         max_version=settings.max_version,
         files=settings.files,
+        from_secret=settings.from_secret,
     )
 
 

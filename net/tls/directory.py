@@ -16,13 +16,14 @@ from typing import Any, Final
 
 from ..common.address import read_url
 from ..world import World
-from .context import ClientCredentials, ServerCredentials, read_file
+from .context import ClientCredentials, ServerCredentials, read_file, read_files
+from .memory_files import MemoryFiles
 from .settings import ClientTls, HasDisk, TlsError, TlsSettings
 from .verify import matches_host
 
-#: The common name of the intermediate CA.
-MEMBER_ISSUER: Final = "tercet members"
 _NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
+#: How long a client trusts the check of unchanged files.
+_VERIFIED_SECONDS: Final = 60  # Fixed: the check only gives an earlier error. The server has its own.
 
 
 def _files(directory: str, name: str) -> ClientTls:
@@ -55,6 +56,8 @@ def check_member(world: HasDisk, directory: str, name: str, urls: Sequence[str])
     """Raise ``TlsError``, with the remedy, unless others would accept this member at its advertised URLs."""
     from cryptography import x509  # lazy: slow to import
 
+    from .authority import MEMBER_ISSUER
+
     hosts = dict.fromkeys(read_url(url).server_name for url in urls)
     files = _files(directory, name)
     with _remedy(world, directory, name, "--member", f"{name}={','.join(hosts)}"):
@@ -82,8 +85,14 @@ def client_tls(world: World, directory: str, name: str) -> ClientTls:
         if _chain_length(world, files) > 1:  # renewed as a client's, it would lock the member out
             request = ("--member", f"{name}=HOST")
     with _remedy(world, directory, name, *request):
-        _verify(world, files)
+        contents = read_files(world, (files.ca_file, files.cert_file, files.key_file))
+        world.cached(_verify_in_period, contents, files, world.clock.wall() // _VERIFIED_SECONDS)
     return files
+
+
+def _verify_in_period(contents: MemoryFiles, files: ClientTls, period: float) -> None:
+    """Like ``_verify``. ``period`` only keys the cache, because the result also depends on the date."""
+    _verify(contents, files)
 
 
 def _default_name(world: World, directory: str) -> str:

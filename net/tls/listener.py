@@ -17,13 +17,13 @@ import trio
 from ..world import Connection, Listener, World
 from .connection import TlsConnection
 from .context import ServerCredentials
+from .mismatch import HANDSHAKE_RECORD, rejection_reason
 from .settings import TlsError
 from .verify import CertificateRejected, check_allowed, check_remote, check_revoked
 
 # Fixed: a handshake takes at most 3 round trips, so this allows 10 s for each.
 HANDSHAKE_SECONDS: Final = 30.0  # includes the wait for the work budget, behind thousands of other clients
 FIRST_BYTES: Final = 65_536
-_HANDSHAKE_RECORD: Final = 0x16
 
 #: Maps OpenSSL's reasons to etcd's messages.
 _REASONS: Final = {
@@ -133,10 +133,11 @@ class _Accepted:
         # This remains the reason if the client closes the connection without sending anything.
         reason = "EOF"
         tls: TlsConnection | None = None
+        is_plaintext = False
         with self._world.clock.timeout(HANDSHAKE_SECONDS) as timeout_scope:
             try:
                 first_bytes = await self._transport.receive(FIRST_BYTES)
-                is_plaintext = bool(first_bytes) and first_bytes[0] != _HANDSHAKE_RECORD
+                is_plaintext = bool(first_bytes) and not first_bytes.startswith(HANDSHAKE_RECORD)
                 if is_plaintext and self._listener.allow_plaintext:
                     self._unread_plaintext = first_bytes
                     self._inner = self._transport
@@ -150,7 +151,9 @@ class _Accepted:
                     self._inner = tls
                     return tls
             except (OSError, TlsError) as problem:
-                reason = _rejection_reason(problem)
+                reason = _in_etcds_words(problem)
+                if self._listener.credentials.settings.from_secret:
+                    reason = rejection_reason(problem, is_plaintext=is_plaintext) or reason
         if timeout_scope.cancelled_caught:
             reason = "tls: handshake timed out"
         self._close_rejected(reason, server_name="" if tls is None else tls.server_name)
@@ -174,7 +177,7 @@ class _Accepted:
         check_revoked(self._listener.credentials.revoked(), tls.raw_certificates())
 
 
-def _rejection_reason(problem: Exception) -> str:
+def _in_etcds_words(problem: Exception) -> str:
     """Return the reason for rejecting a client, in etcd's wording where it is known."""
     if isinstance(problem, ssl.SSLEOFError):
         return "EOF"

@@ -10,6 +10,8 @@ import ssl
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from ..common.address import Address
+
 
 class TlsError(ValueError):
     """An invalid TLS configuration. The message matches etcd's where etcd has one."""
@@ -96,6 +98,7 @@ class TlsSettings(NamedTuple):
     self_signed_years: int = 1
     server_name: str = ""  # name to verify when dialing, instead of the URL's host
     files: TlsFiles | None = None  # None: handshakes use whatever is on the disk
+    from_secret: bool = False  # the files are in memory, and come from ``net.tls.secret``
 
     @property
     def empty(self) -> bool:
@@ -112,6 +115,10 @@ class TlsSettings(NamedTuple):
         """Whether clients must present a certificate. As in etcd, setting a CA file implies this."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
+    def requires_certificate(self, address: Address) -> bool:
+        """Return whether a listen address admits only the certificates of a chosen CA, not the system's."""
+        return bool(address.secure and self.trusted_ca_file)
+
 
 class ClientTls(NamedTuple):
     """Client TLS settings. Files are PEM; without ``ca_file`` the system CAs are trusted."""
@@ -127,6 +134,14 @@ class ClientTls(NamedTuple):
     min_version: str = "TLS1.2"
     max_version: str = ""
     files: TlsFiles | None = None  # see ``TlsSettings``
+    from_secret: bool = False
+
+
+def uses_tls(settings: ClientTls | None, address: Address) -> bool:
+    """Return whether a client dials with TLS: always with a secret, else as the scheme says, if any."""
+    if settings is not None and settings.from_secret:
+        return True
+    return settings is not None if address.secure is None else address.secure
 
 
 def tls_version(name: str) -> ssl.TLSVersion | None:

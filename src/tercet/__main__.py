@@ -39,6 +39,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "dns": ("tercet.net.proxies.dns.command", "dns"),
     "top": ("tercet.net.cli.ctl.top", "top"),
     "backup": ("tercet.net.cli.ctl.backup", "backup"),
+    "secret": ("tercet.net.tls.commands", "secret"),
     "certs": ("tercet.net.tls.commands", "certs"),
     "openapi": ("tercet.net.server.gateway.openapi", "openapi"),
     "explore": ("tercet.jepsen_like.explore_command", "explore"),

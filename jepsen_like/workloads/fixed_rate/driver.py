@@ -64,7 +64,7 @@ class Loads(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             await context.run_embedded(program, LOGIN)
             return
         urls = context.client().endpoints  # each host begins with another member
-        db = connect(urls, user=LOGIN.name, password=LOGIN.password, world=context.world)
+        db = connect(urls, user=LOGIN.name, password=LOGIN.password, secret=False, world=context.world)
         # Entering ``db`` itself would log in, and so fail during a fault.
         async with rpc_client_of(db) as client:
             await program(client)

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from tercet.net.common import portable
+from tercet.net.common.secret_variables import without_secret
 from tercet.net.real.launch import TERCET, spawn, wait_or_kill
 
 from .layout import ClusterLayout
@@ -58,7 +59,7 @@ class MemberProcess:
         self.plan.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         argv = [*portable.parent_death_prefix(), *TERCET, *arguments]
         # The member gets a session of its own, so that Ctrl-C reaches only the launcher.
-        self._process = spawn(argv, self.log_path, os.environ, new_session=True)
+        self._process = spawn(argv, self.log_path, without_secret(os.environ), new_session=True)
         self.paused = False
         self.exit_reported = False
 

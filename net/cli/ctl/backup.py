@@ -10,26 +10,23 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import Sequence
-from contextlib import closing
 from datetime import UTC, datetime
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final
 
 import click
 
-from ...common.address import read_url
 from ...common.portable import limit_own_file_size, require_unix
 from ...common.python_command import python_command
+from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Parsed
 from ...storage.quota import DEFAULT_QUOTA_BYTES
-from ...tls.settings import ClientTls
-from .blocking_client import dial_http1
+from ...tls.mismatch import SecretMismatch
+from .blocking_client import dial_http1, read_metrics
 from .context import Context
 from .definitions.etcdctl import ETCDCTL
 from .errors import Failure
 from .settings import Settings
-from .tls import tls_context
 
 _TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
 _NAME_PATTERN: Final = "????????T??????Z.db"
@@ -45,7 +42,6 @@ _MEMBER_BYTES_MIN: Final = 32 << 20
 _SNAPSHOT_OVERHEAD_BYTES: Final = 1 << 20
 _METRICS_SECONDS: Final = 30.0  # Fixed: the backup continues without the metrics.
 _RESPONSE_SECONDS: Final = 30.0  # Fixed: a member on the same host that is silent for this long is hung.
-_METRICS_BYTES_MAX: Final = 16 << 20
 
 
 @click.command()
@@ -55,7 +51,7 @@ def backup(directory: Path) -> None:
 
     The command first deletes the oldest snapshots if that makes needed room: for the new one, and for a
     member on the same disk. It never deletes the newest. Set ETCDCTL_ENDPOINTS to the member on this host.
-    The other variables of tercetctl also apply, such as ETCDCTL_CACERT.
+    The other variables of tercetctl also apply, such as TERCET_SECRET or ETCDCTL_CACERT.
     """
     require_unix()
     for interrupted in directory.glob(f"{_NAME_PATTERN}.part"):
@@ -109,7 +105,8 @@ def _connection_settings() -> Settings:
 
 def _tls_variables() -> str:
     names = ("ETCDCTL_KEY", "ETCDCTL_CERT", "ETCDCTL_CACERT")
-    return ", ".join(f"{name}={shlex.quote(os.environ.get(name, ''))}" for name in names)
+    paths = ", ".join(f"{name}={shlex.quote(os.environ.get(name, ''))}" for name in names)
+    return f"{'a' if has_secret(os.environ) else 'no'} secret, {paths}"
 
 
 def _responds(settings: Settings, endpoint: str) -> bool:
@@ -119,7 +116,7 @@ def _responds(settings: Settings, endpoint: str) -> bool:
             connection.settimeout(_RESPONSE_SECONDS)
             connection.sendall(b"GET /version HTTP/1.0\r\n\r\n")
             connection.recv(1)
-    except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
+    except (ssl.SSLError, SecretMismatch, ConnectionResetError, BrokenPipeError):
         return True
     except OSError:
         return False
@@ -154,34 +151,15 @@ def _may_share_disk(directory: Path, endpoint: str, database_bytes: int) -> bool
     Device numbers would not do: the volumes of one ZFS or Btrfs pool have their own, but share their space.
     """
     try:
-        values = re.findall(rb"^tercet_disk_free_bytes\S* (\S+)$", _read_metrics(endpoint), re.MULTILINE)
+        metrics = read_metrics(_connection_settings(), endpoint, _METRICS_SECONDS)
+        values = re.findall(rb"^tercet_disk_free_bytes\S* (\S+)$", metrics, re.MULTILINE)
         reported = [float(value) for value in values]
-    except (OSError, ValueError, HTTPException):
+    except (OSError, ValueError):
         return True
     free_bytes = shutil.disk_usage(directory).free
     # Since its measurement, the member may have copied its database and extended its log.
     tolerance_bytes = database_bytes + _LOG_BYTES
     return not reported or any(abs(value - free_bytes) <= tolerance_bytes for value in reported)
-
-
-def _read_metrics(endpoint: str) -> bytes:
-    """Return the member's metrics. Raises ``OSError``, ``ValueError`` or ``HTTPException``."""
-    address = read_url(endpoint)
-    if address.path:
-        return b""
-    ca_file, cert_file, key_file = (
-        os.environ.get(f"ETCDCTL_{name}", "") for name in ("CACERT", "CERT", "KEY")
-    )
-    is_secure = bool(ca_file or cert_file) if address.secure is None else address.secure
-    connection: HTTPConnection
-    if is_secure:
-        context = tls_context(ClientTls(ca_file, cert_file, key_file))
-        connection = HTTPSConnection(address.host, address.port, timeout=_METRICS_SECONDS, context=context)
-    else:
-        connection = HTTPConnection(address.host, address.port, timeout=_METRICS_SECONDS)
-    with closing(connection):
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read(_METRICS_BYTES_MAX)
 
 
 def _make_room(directory: Path, goals: Sequence[int]) -> None:

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
@@ -46,6 +46,7 @@ SHORTEST_SECONDS = 1e-3  # Fixed: a lower bound of the caller's timeout.
 NO_TIMEOUT_SECONDS = 86_400.0  # Fixed: it is not meant to be reached.
 
 _LEADER_QUERY_SECONDS = 0.2  # Fixed: it affects only the text of an error.
+_METRICS_BYTES_MAX = 16 << 20
 
 ResponseT = TypeVar("ResponseT")
 
@@ -84,6 +85,25 @@ def dial_http1(settings: Settings, url: str, seconds: float) -> socket.socket:
         return _dial(settings, _Resolver(), url, time.monotonic() + seconds, "http/1.1")
     except _DeadlineExceeded:
         raise TimeoutError("timed out") from None
+
+
+def read_metrics(settings: Settings, url: str, seconds: float) -> bytes:
+    """Return a member's ``/metrics``. ``seconds`` limits the dial and each silence.
+
+    Raises:
+        OSError: The request failed.
+        ValueError: The URL is invalid.
+    """
+    from http.client import HTTPConnection, HTTPException  # slow to import
+
+    with closing(HTTPConnection(read_url(url).authority)) as connection:
+        connection.sock = dial_http1(settings._replace(dial_timeout=seconds), url, seconds)
+        try:
+            connection.request("GET", "/metrics")
+            with connection.getresponse() as response:
+                return response.read(_METRICS_BYTES_MAX)
+        except HTTPException as problem:
+            raise ConnectionError(f"invalid HTTP response: {problem!r}") from None
 
 
 class BlockingClient:
@@ -238,7 +258,8 @@ class BlockingClient:
         # If the deadline has cut this dial short, the error of an earlier dial is more informative.
         if time.monotonic() >= deadline and given_url in self._dial_errors:
             return
-        reason = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
+        # The system's messages are capitalized, and Go's are not.
+        reason = "invalid address" if url == NOWHERE else (problem.strerror or "").lower() or str(problem)
         self._dial_errors[given_url] = reason
 
     def _open(self, url: str, deadline: float) -> _Connection:
@@ -337,6 +358,7 @@ class _Connection:
 
     def __init__(self, connection: socket.socket, authority: str, settings: Settings) -> None:
         self._connection = connection
+        self._tls = settings.tls
         self._framing = ClientFraming(authority)
         self._keepalive_time = max(settings.keepalive_time, SHORTEST_SECONDS)
         self._keepalive_timeout = max(settings.keepalive_timeout, SHORTEST_SECONDS)
@@ -373,7 +395,17 @@ class _Connection:
         except (TimeoutError, _DeadlineExceeded):
             raise TimeoutError("no response") from None
         except (OSError, FramingError) as problem:
-            raise ConnectionError(f"no HTTP/2 handshake: {problem}") from None
+            raise ConnectionError(f"no HTTP/2 handshake: {self._explain(problem)}") from None
+
+    def _explain(self, problem: Exception) -> str:
+        """Return why the server has sent no SETTINGS, with a secret as the cause if it may be one."""
+        from tercet.net.tls.mismatch import MAY_REQUIRE_SECRET, read_error
+
+        is_plaintext = type(self._connection) is socket.socket
+        if is_plaintext:
+            return f"{problem}; {MAY_REQUIRE_SECRET}"
+        has_secret = self._tls is not None and self._tls.from_secret
+        return str(read_error(problem) if has_secret and isinstance(problem, OSError) else problem)
 
     def unary(
         self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], deadline: float
@@ -506,9 +538,11 @@ def _dial(
     else:
         rows = resolver.resolve(address, timeout)
         connection = _connect_host(address, rows, _dial_timeout(settings), deadline)
-    # If the endpoint's URL does not specify whether to use TLS, the flags decide.
-    secure = settings.tls is not None if address.secure is None else address.secure
-    return _wrap_tls(settings, connection, address, alpn) if secure else connection
+    if settings.tls is None and not address.secure:  # without the slow import of ``ssl``
+        return connection
+    from tercet.net.tls.settings import uses_tls
+
+    return _wrap_tls(settings, connection, address, alpn) if uses_tls(settings.tls, address) else connection
 
 
 def _connect_socket(family: int, location: Any, timeout: float) -> socket.socket:
@@ -544,6 +578,7 @@ def _encoded_host(name: str) -> str | bytes:
 
 def _wrap_tls(settings: Settings, connection: socket.socket, address: Address, alpn: str) -> socket.socket:
     """Perform the TLS handshake. On failure, close the socket and raise ``OSError``."""
+    from tercet.net.tls.mismatch import dial_error
     from tercet.net.tls.settings import ClientTls, TlsError
 
     from .tls import tls_context
@@ -555,6 +590,8 @@ def _wrap_tls(settings: Settings, connection: socket.socket, address: Address, a
     except TlsError as problem:
         connection.close()
         raise ConnectionAbortedError(str(problem)) from None
-    except OSError:
+    except OSError as problem:
         connection.close()
+        if tls.from_secret:
+            raise dial_error(problem) from None
         raise

@@ -41,6 +41,7 @@ ResponseT = TypeVar("ResponseT")
 NOWHERE: Final = "http://127.0.0.1:0"
 #: The next step after a dial error, by a part of its text. The first match applies.
 _ADVICE: Final = {
+    "tercet_secret": "",  # the error has its own
     "certificate required": "the member requires a client certificate: pass --cert and --key",
     "alert handshake failure": "the member may require a client certificate: pass --cert and --key",
     "alert unknown ca": "the member does not trust the CA of the client certificate: pass another --cert",
@@ -135,7 +136,7 @@ def with_advice(cause: str) -> str:
     """Return the text of a dial error, followed by the next step if one is known."""
     for part, next_step in _ADVICE.items():
         if part in cause.lower():
-            return f"{cause}; {next_step}"
+            return f"{cause}; {next_step}" if next_step else cause
     return cause
 
 

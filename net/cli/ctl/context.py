@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from ...common.secret_variables import has_secret
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
@@ -127,12 +128,12 @@ class Context:
         _ = self.printer  # raises for an unknown format
         # An endpoint from secure DNS discovery must have a certificate for the domain.
         server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
-        tls = self._tls(flag_prefix="", server_name=server_name)
+        tls = self._tls(flag_prefix="", server_name=server_name, logs_in=bool(login or token))
         return self._make_settings(endpoints, tls, login)._replace(token=token)
 
     def destination(self, endpoint: str) -> Settings:
         """Return the connection settings for the destination cluster of ``make-mirror``."""
-        tls = self._tls(flag_prefix="dest-")
+        tls = self._tls(flag_prefix="dest-", logs_in=bool(self.text("dest-user")))
         login = self._login(self.text("dest-user"), self.text("dest-password"), "Destination Password: ")
         return self._make_settings((endpoint,), tls, login)
 
@@ -248,15 +249,22 @@ class Context:
                 return discovered
         return tuple(url.strip() for url in self.texts("endpoints"))
 
-    def _tls(self, *, flag_prefix: str, server_name: str = "") -> ClientTls | None:
+    def _tls(self, *, flag_prefix: str, logs_in: bool, server_name: str = "") -> ClientTls | None:
         """Return validated TLS settings, or None for plaintext. ``flag_prefix`` is "" or "dest-"."""
         authorities = self.text(flag_prefix + "cacert")
         cert = self.text(flag_prefix + "cert")
         key = self.text(flag_prefix + "key")
         # The next flag has no "dest-" form, so it does not apply to the destination of make-mirror.
         skip_verify = not flag_prefix and self.flag("insecure-skip-tls-verify")
-        has_tls_option = authorities or cert or key or server_name or skip_verify
-        if not has_tls_option and self.flag(flag_prefix + "insecure-transport"):
+        has_certificates = authorities or cert or key or skip_verify
+        allows_plaintext = self.flag(flag_prefix + "insecure-transport")
+        # This is the only way to mirror from a cluster with a secret to one without TLS.
+        declines_secret = bool(flag_prefix) and allows_plaintext and "dest-insecure-transport" in self.given
+        if has_secret(self.environment) and not has_certificates and not declines_secret:
+            from .tls import secret_tls
+
+            return secret_tls(self.environment, logs_in=logs_in)
+        if not has_certificates and not server_name and allows_plaintext:
             return None
         from tercet.net.tls.settings import ClientTls
 

@@ -6,6 +6,7 @@ reports from Status, which shows less.
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import time
@@ -44,7 +45,9 @@ from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import RECEIVE_BYTES, BlockingClient, dial_http1
 from .calls import cause_of, error_text, with_advice
+from .errors import Failure
 from .settings import Settings
+from .tls import secret_tls
 
 DEFAULT_ENDPOINTS = ("127.0.0.1:2379", *LOCAL_FALLBACKS)
 TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
@@ -433,7 +436,10 @@ def top(
     once: bool,
 ) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
-    tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
+    try:
+        tls = ClientTls(cacert, cert, key) if cacert or cert else secret_tls(os.environ, logs_in=bool(user))
+    except Failure as failure:
+        raise click.ClickException(failure.text) from None
     console = Console()
     once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
     timeout = max(interval, ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS)

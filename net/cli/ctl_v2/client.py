@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import http.client
+import math
 import random
 import socket
 import time
@@ -238,8 +239,10 @@ class Client:
         raise http.client.HTTPException("client: too many redirects")
 
     def _connection(self, parts: SplitResult, seconds: float | None) -> http.client.HTTPConnection:
-        """Return an unopened connection. Raise ``OSError`` for a scheme other than http or https."""
+        """Return a connection. Raise ``OSError`` for a scheme other than http or https."""
         authority = parts.netloc.replace("%25", "%", 1)  # an IPv6 zone
+        if self._tls is not None and self._tls.from_secret and parts.scheme in ("http", "https"):
+            return self._dial_with_secret(f"{parts.scheme}://{parts.netloc}", seconds)
         if parts.scheme == "http":
             return http.client.HTTPConnection(authority, timeout=seconds)
         if parts.scheme != "https":
@@ -250,6 +253,18 @@ class Client:
 
         context = tls_context(self._tls or ClientTls())
         return http.client.HTTPSConnection(authority, timeout=seconds, context=context)
+
+    def _dial_with_secret(self, url: str, seconds: float | None) -> http.client.HTTPConnection:
+        """Return an open connection. ``HTTPSConnection`` would verify the address, which NAT may change."""
+        from ..ctl.blocking_client import dial_http1
+        from ..ctl.settings import Settings
+
+        connection = http.client.HTTPConnection(urlsplit(url).netloc)
+        dial_seconds = seconds or math.inf
+        settings = Settings((url,), dial_seconds, self._tls, login=None)
+        connection.sock = dial_http1(settings, url, dial_seconds)
+        connection.sock.settimeout(seconds)
+        return connection
 
 
 def reason(problem: Exception, endpoint: str) -> str:
@@ -262,7 +277,7 @@ def reason(problem: Exception, endpoint: str) -> str:
         return "x509: certificate signed by unknown authority"
     if isinstance(problem, http.client.RemoteDisconnected | http.client.IncompleteRead):
         return "unexpected EOF"
-    return (getattr(problem, "strerror", None) or str(problem)).lower()
+    return (getattr(problem, "strerror", None) or "").lower() or str(problem)
 
 
 def _is_network_error(problem: Exception) -> bool:

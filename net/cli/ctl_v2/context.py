@@ -6,9 +6,11 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
+from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Flag, Parsed, Value
 from ..ctl.context import discover_endpoints
 from ..ctl.definitions.command import Command
+from ..ctl.errors import Failure
 from ..ctl.files import reason
 from ..ctl.output import write_error
 from ..ctl.passwords import prompt_password
@@ -26,7 +28,10 @@ DEFAULT_ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
 def credentials(word: str, prompt: str) -> tuple[str, str]:
     """Split ``NAME:PASSWORD``, prompting for the password if it is missing."""
     name, colon, password = word.partition(":")
-    return name, password if colon else prompt_password(prompt)
+    try:
+        return name, password if colon else prompt_password(prompt)
+    except Failure as failure:  # it has the exit status of the v3 commands
+        raise plain(failure.text) from None
 
 
 class Context:
@@ -145,12 +150,12 @@ class Context:
         return (given or DEFAULT_ENDPOINTS).split(",")
 
     def _tls(self) -> ClientTls | None:
-        """Return the validated TLS settings, or None if no file is configured. Raises ``Failure``."""
+        """Return the validated TLS settings, or None without a file or a secret. Raises ``Failure``."""
         authority = self._flag_or_variable("ca-file")
         certificate = self._flag_or_variable("cert-file")
         key = self._flag_or_variable("key-file")
         if not (authority or certificate or key):
-            return None
+            return self._secret_tls()
         from tercet.net.tls.settings import ClientTls, TlsError
 
         from ..ctl.tls import tls_context
@@ -165,6 +170,16 @@ class Context:
         except TlsError as problem:
             raise plain(str(problem)) from None
         return tls
+
+    def _secret_tls(self) -> ClientTls | None:
+        if not has_secret(self.environment):
+            return None
+        from ..ctl.tls import secret_tls
+
+        try:
+            return secret_tls(self.environment, logs_in=bool(self._flag_or_variable("username")))
+        except Failure as failure:
+            raise plain(failure.text) from None
 
     def _login(self) -> tuple[str, str] | None:
         user = self._flag_or_variable("username")

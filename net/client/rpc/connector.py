@@ -17,6 +17,7 @@ from tercet.net.common.address import read_url
 from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.connections.backoff import Backoff
 from tercet.net.connections.dial import Dialer
+from tercet.net.tls.mismatch import MAY_REQUIRE_SECRET
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import Connection, World
 
@@ -30,6 +31,8 @@ from .window import CallWindows
 
 #: An attempt to connect ends after this many seconds, or after the client's timeout if that is longer.
 DIAL_SECONDS_MAX = 60.0  # Fixed: a lower bound for the caller's timeout.
+#: What a client offers with ALPN.
+PROTOCOLS = ("h2",)
 
 T = TypeVar("T")
 
@@ -90,7 +93,7 @@ class Connector:
         self.latest: GrpcChannel | None = None
         self.windows = CallWindows(world.clock)  # of that connection
         self.no_leader_at = -math.inf  # the monotonic time at which a member last reported NO_LEADER
-        self._dialer = Dialer(world, settings.tls, protocols=("h2",))
+        self._dialer = Dialer(world, settings.tls, protocols=PROTOCOLS)
         self._dial_seconds = max(DIAL_SECONDS_MAX, settings.request_timeout)
         self._open_channel = open_channel
         #: All open connections, each with the attempt that opened it; None if it was never adopted.
@@ -298,7 +301,12 @@ class Connector:
         """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""
         channel = await self._connect(url, authority, lap)
         if self.settings.keepalive.wait_for_settings:
-            await channel.wait_for_settings()
+            try:
+                await channel.wait_for_settings()
+            except ConnectionError as error:
+                if self._dialer.uses_tls(read_url(url)):
+                    raise
+                raise ConnectionError(f"{error}; {MAY_REQUIRE_SECRET}") from None
         return channel
 
     def _record_dial_error(self, url: str, error: OSError) -> None:

@@ -20,6 +20,7 @@ from ...config.member_config import MemberConfig
 from ...connections.dial import Dialer
 from ...tls.context import peer_client_tls
 from ...tls.listener import HANDSHAKE_SECONDS
+from ...tls.mismatch import MAY_REQUIRE_SECRET, SecretMismatch
 from ...world import World
 from ..peer_members import fetch_report
 from ..recovery_hints import describe
@@ -27,9 +28,8 @@ from ..recovery_hints import describe
 _STEP_TIMEOUTS: Final = 2  # peer timeouts to connect, and again to respond; a lookup has no limit
 _URLS_MAX: Final = 4 * PEERS_MAX  # in one round; the listed peers come first
 QUIET_SECONDS: Final = 4.0  # Fixed: affects only the log. Nodes rarely start simultaneously.
-_WRONG_PORT: Final = (
-    "check that this is its peer port, and that both nodes use TLS with one CA, or neither does"
-)
+_WRONG_PORT: Final = "check that this is its peer port"
+_OTHER_CA: Final = "and that both nodes use TLS with one CA, or have one secret"
 
 
 def with_data(report: NodeReport, cluster_id: int, claim: Claim, members: Members, log: Log) -> NodeReport:
@@ -76,12 +76,20 @@ class Inquirer:
             with self._world.clock.timeout(response_seconds):
                 report = await fetch_report(connection, self._member_id, apply_as)
             return report
+        except SecretMismatch as problem:
+            return str(problem)
         except (PeerProtocolError, msgspec.MsgspecError):
-            return f"it responds in another protocol; {_WRONG_PORT}"
+            return f"it responds in another protocol; {self._advice()}"
         except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as problem:
-            return f"{describe(problem)}; {_WRONG_PORT}"
+            return f"{describe(problem)}; {self._advice()}"
         except (OSError, trio.ClosedResourceError) as problem:
             return describe(problem)
+
+    def _advice(self) -> str:
+        """Return what to check if a node listens, but does not respond to an inquiry."""
+        if self._config.peer_tls.empty:
+            return f"{MAY_REQUIRE_SECRET}; also {_WRONG_PORT}"
+        return f"{_WRONG_PORT}, {_OTHER_CA}"
 
     async def query_all(self, own: NodeReport, seconds: float = math.inf) -> dict[str, NodeReport | str]:
         """Query the listed peers and the stored members.

@@ -106,7 +106,8 @@ def dns(
     try:
         config = DnsConfig(datacenters=datacenters, failover=order, credentials=credentials, **given)
         for members in datacenters.values():
-            connect(members, world=world, **credentials)  # does not dial, but validates the TLS files
+            # This does not dial, but validates the TLS files.
+            connect(members, world=world, secret=False, **credentials)
         trio.run(_serve, world, config)
     except (OSError, TlsError, ValueError) as problem:
         raise click.ClickException(explain(problem)) from None

@@ -98,7 +98,7 @@ async def run_dns(
             for listener in http_listeners:
                 nursery.start_soon(http_limiter.accept_loop, listener, serve_http)
             for name, endpoints in config.datacenters.items():
-                open_client = partial(connect, endpoints, world=world, **config.credentials)
+                open_client = partial(connect, endpoints, world=world, secret=False, **config.credentials)
                 nursery.start_soon(catalogs[name].follow, open_client)
             world.probe.log(
                 "info",

@@ -90,9 +90,8 @@ def make_metrics_handler(
     notices: Notices = NO_NOTICES,
 ) -> Http1Handler:
     """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
-    return make_router_handler(
-        MetricsHandler(replica, config, None, gate=gate, health_monitor=health_monitor, notices=notices)
-    )
+    router = MetricsHandler(replica, config, None, gate=gate, health_monitor=health_monitor, notices=notices)
+    return make_router_handler(router, is_metrics_port=True)
 
 
 def _authenticate_nobody(metadata: Mapping[str, str], common_name: str) -> bool:
@@ -104,6 +103,8 @@ def make_router_handler(
     inline: InlineRouter | None = None,
     gate: StartupGate | None = None,
     is_authenticated: IsAuthenticated = _authenticate_nobody,
+    *,
+    is_metrics_port: bool = False,
 ) -> Http1Handler:
     """Return a connection handler for a router, wrapped in ``isolate_errors``.
 
@@ -111,10 +112,12 @@ def make_router_handler(
         inline: Serves requests outside the gateway without a task. If None, ``router`` gets all of them.
         gate: A request waits for it and gets 503 if it stays closed. None disables waiting.
         is_authenticated: By default, all large requests share the small pool of unknown callers.
+        is_metrics_port: Whether probes may reach the port under any host name, even that of a local node.
     """
 
     async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
-        await _HttpConnection(world, connection, router, inline, gate, is_authenticated).serve(first_bytes)
+        http = _HttpConnection(world, connection, router, inline, gate, is_authenticated, is_metrics_port)
+        await http.serve(first_bytes)
 
     return _RouterHandler(router, isolate_errors(handler))
 
@@ -152,7 +155,9 @@ class _HttpConnection:
         inline: InlineRouter | None,
         gate: StartupGate | None,
         is_authenticated: IsAuthenticated,
+        is_metrics_port: bool,
     ) -> None:
+        self._is_metrics_port = is_metrics_port
         self._world = world
         self._connection = connection
         self._router = router
@@ -259,7 +264,9 @@ class _HttpConnection:
         host = request.headers.get("host", "")
         if config.reject_cross_origin and not allowed_origin(config.cors, self._origin, host):
             raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
-        if self._router.gateway is None and not config.checks_host_on_all_ports:
+        is_client_port = self._router.gateway is not None
+        is_private_port = config.serves_only_own_user and not self._is_metrics_port
+        if not (is_client_port or is_private_port or config.checks_host_on_all_ports):
             return
         if not self._allows_host(host):
             self._world.probe.log(

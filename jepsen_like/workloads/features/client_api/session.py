@@ -61,7 +61,9 @@ async def open_session(
     async with open_proxy(feature.context.world, rng, feature.context.report_fault) as proxy:
         if keepalive is None:
             user, password = LOGIN
-            db = connect(shuffled_urls, timeout=timeout, user=user, password=password, world=proxy.world)
+            db = connect(
+                shuffled_urls, timeout=timeout, user=user, password=password, secret=False, world=proxy.world
+            )
         else:
             rpc_client = open_client(
                 proxy.world, shuffled_urls, request_timeout=timeout, login=LOGIN, keepalive=keepalive

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import ssl
 import time
 import urllib.error
 import urllib.request
@@ -24,6 +23,7 @@ from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.config.goflags.go_format import duration_text, quoted
 from tercet.net.telemetry.latencies import Latencies
 
+from ..blocking_client import read_metrics
 from ..calls import error_text, unary_call
 from ..connect import connect
 from ..context import Context
@@ -306,25 +306,11 @@ def _memory(settings: Settings, when: str) -> float:
 
 def _resident_bytes(settings: Settings, url: str) -> float:
     """Read a member's resident memory from ``/metrics``. Raises ``OSError`` or ``ValueError``."""
-    if "://" not in url:
-        url = ("https://" if settings.tls else "http://") + url
-    context = _tls_context(settings, url)
     # Fixed: it limits silence, not the transfer.
-    with urllib.request.urlopen(url + "/metrics", timeout=10, context=context) as response:
-        for line in response.read().decode().splitlines():
-            if line.startswith(RESIDENT_METRIC + " "):
-                return float(line.split()[1])
+    for line in read_metrics(settings, url, seconds=10).decode().splitlines():
+        if line.startswith(RESIDENT_METRIC + " "):
+            return float(line.split()[1])
     raise ValueError(f"could not find: {RESIDENT_METRIC}")
-
-
-def _tls_context(settings: Settings, url: str) -> ssl.SSLContext | None:
-    if not url.startswith("https://"):
-        return None
-    from tercet.net.tls.settings import ClientTls
-
-    from ..tls import tls_context
-
-    return tls_context(settings.tls or ClientTls())
 
 
 BAR_COLUMNS_MIN = 3

@@ -11,14 +11,15 @@ from tercet.net.membership.recovery_hints import describe
 from tercet.net.membership.survivors import RecoveryRejected, open_survivors
 from tercet.net.startup.recovery import has_log
 from tercet.net.storage.wal import DirectoryLocked, StorageFailed
-from tercet.net.tls.settings import ClientTls
+from tercet.net.tls.context import peer_client_tls
+from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import World
 
 from ..connect import world
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write
-from ..tls import check_tls
+from ..tls import check_tls, read_secret
 
 
 def recover(context: Context) -> None:
@@ -34,6 +35,9 @@ def recover(context: Context) -> None:
         key_file=context.text("key"),
         insecure_skip_verify=context.flag("insecure-skip-tls-verify"),
     )
+    if tls == ClientTls() and (secret := read_secret(context.environment)):
+        _, peer_port = secret.member_tls(TlsSettings(), TlsSettings(), hosts=())
+        tls = peer_client_tls(peer_port)
     check_tls(tls)
     context.run(_recover, context, configs, tls)
 
