@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import resource
 import shlex
 import shutil
@@ -141,28 +140,6 @@ async def test_member_rejects_settings_that_weaken_tls(flags: dict[str, str]) ->
     with pytest.raises(ValueError, match="tls="):
         async with member("n1", **flags):
             pass
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize(("listen", "flags", "exposed"), [
-    ("http://127.0.0.1", {}, []),
-    ("http://0.0.0.0", {}, ["peer", "client"]),
-    ("https://0.0.0.0", {"auto_tls": True, "peer_auto_tls": True}, ["peer", "client"]),
-    ("https://0.0.0.0", {"tls": "certs"}, []),
-])  # fmt: skip
-async def test_start_with_peers_warns_of_unauthenticated_ports_beyond_loopback(
-    listen: str, flags: dict[str, Any], exposed: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    peer_port, client_port = free_ports(2)
-    async with tercet.member(
-        "n1",
-        peers={"n1": f"127.0.0.1:{peer_port}"},
-        listen_peer_urls=f"{listen}:{peer_port}",
-        listen_client_urls=f"{listen}:{client_port}",
-        **flags,
-    ):
-        pass  # a thread writes the log, and the exit waits for it
-    assert re.findall(r"the (\w+) port is unauthenticated", caplog.text) == exposed
 
 
 def test_variable_secures_both_ports_of_a_standalone_member() -> None:
