@@ -1,6 +1,6 @@
-"""Decide whom a node admits. A *node* is a member that is embedded or has ``peers``.
+"""Decide whom a node admits. That is a member that is embedded or has ``peers``.
 
-A node is *local* if its peers and its client and peer ports are all on loopback or on Unix sockets. Unless
+A node is local if its peers and its client and peer ports are all on loopback or on Unix sockets. Unless
 its ports require certificates, as they do with a secret, or it has ``trusted_network``:
 
 - a node that is not local does not start;

@@ -26,6 +26,7 @@ NOT_DRIVERS = {
     "net/real/io_waker.py",
     "net/real/launch.py",
     "net/real/log_file.py",
+    "net/real/own_user.py",
     "net/real/part_file.py",
     "net/real/poller.py",
     "net/real/spans.py",
@@ -45,6 +46,7 @@ NOT_DRIVERS = {
     "net/tls/authority.py",
     "net/tls/load_pem.py",
     "net/tls/commands.py",
+    "net/tls/secret.py",  # it reads a file before a World exists, and a simulation has no secret
     "net/cli/process.py",
     "net/common/command_hints.py",
     "net/server/failpoints.py",
