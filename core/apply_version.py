@@ -24,26 +24,13 @@ from .rpc_errors import RpcRejected, Status, undecodable
 
 #: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 4
-#: A follower may forward a batch of commands in which each has its own idempotency key and lock.
-BATCHED_OPTIONS: Final = 5
-#: Every member serves the workers of job tables. No code branches on this: job tables change no entry
-#: and no message between members, and a new cluster must run jobs before its last member has started.
-JOB_TABLES: Final = 6
-#: Every member compares the names of enum members in a schema. No code branches on this: an older member
-#: ignores the names, and a newer one activates its class again if the stored schema lacks them.
-ENUM_NAMES: Final = 7
-#: Every member reads the job rows that count a worker's failures, and those of updates, pauses, rates and
-#: schedules. No code branches on this: the rows are part of a class's schema, so they are written once a
-#: majority has that schema, as after an edit of the class.
-WORKER_FAILURES: Final = 8
 #: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
 #: version keeps it from opening the backend. Entries do the same as before.
 CHECKSUM_SUM: Final = 9
-#: Heartbeats and their responses report faulty links. No code branches on this: an older member ignores that.
-LAG_IN_HEARTBEATS: Final = 10
 #: With auth, the permissions of a job table protect the leases of its workers (``lease.workers``).
 GUARDED_WORKERS: Final = 11
-#: The versions that this build can apply. docs/reference/members.md lists what each one changed.
+#: The versions that this build can apply. Only those on which code branches have a name.
+#: docs/reference/members.md lists what each one changed.
 SUPPORTED: Final = range(INITIAL, GUARDED_WORKERS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.apply_version import BATCHED_OPTIONS
+from tercet.core.apply_version import INITIAL, SUPPORTED
 from tercet.core.command import Command
 from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
@@ -81,8 +81,8 @@ async def new_lock(db: tercet.Client, lease: tercet.Lease, key: str) -> tercet.L
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("method", "version"),
-    [(Tickets.take, BATCHED_OPTIONS), ("tickets.take", BATCHED_OPTIONS), (Tickets.take, BATCHED_OPTIONS - 1)],
-    ids=["typed", "by name", "older version"],
+    [(Tickets.take, SUPPORTED[-1]), ("tickets.take", SUPPORTED[-1]), (Tickets.take, INITIAL)],
+    ids=["typed", "by name", "initial apply version"],
 )
 def test_each_call_has_its_own_key_and_lock(method: Any, version: int, requests: list[Request]) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -112,7 +112,7 @@ def test_each_call_has_its_own_key_and_lock(method: Any, version: int, requests:
                 assert sorted(new) == [before + 1, before + 2, before + 3, before + 4]
                 assert await db.call(Tickets.taken) == before + 4
                 batched = max(len(group.options) for request in requests for group in request.groups)
-                assert batched >= 8 if version == BATCHED_OPTIONS else batched == 0
+                assert batched >= 8
 
     with_cluster(test, members=3, options=OPTIONS | {"max_apply_version": version})
 

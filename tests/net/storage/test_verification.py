@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, WORKER_FAILURES, encode_activation
+from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, encode_activation
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.command import Command, encode_command
 from tercet.core.errors import Corruption, Damaged
@@ -207,11 +207,11 @@ async def test_sum_stays_correct_through_commits_a_defragmentation_and_a_tool(tm
         assert backend._environment.row_count() == len(stored) + 1
 
 
-@pytest.mark.parametrize(("version", "has_sum"), [(WORKER_FAILURES, False), (CHECKSUM_SUM, True)])
+@pytest.mark.parametrize(("version", "has_sum"), [(CHECKSUM_SUM - 1, False), (CHECKSUM_SUM, True)])
 async def test_sum_is_stored_only_once_older_builds_reject_the_backend(
     tmp_path: Path, version: int, has_sum: bool
 ) -> None:
-    """Some builds support ``WORKER_FAILURES``, but do not update the sum."""
+    """Until then, a rollback may open the backend with a build that does not update the sum."""
     storage, _ = await Storage.open(world(), str(tmp_path), ME, segment_bytes=4096)
     with (
         closing(storage),
