@@ -23,7 +23,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth.authorize import require_leases
 from tercet.core.auth.values import Identity
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
-from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
 from tercet.net.common.fairness import FairQueue, Shares
@@ -236,21 +236,14 @@ class Renewals:
                 ids.append(progress.ids[position])
         leader_id = self._replica.leader_id
         self._calls[leader_id] += 1
-        done = partial(self._on_batch_response, leader_id, parts, len(ids))
+        done = partial(self._on_batch_response, leader_id, parts)
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done)
 
-    def _on_batch_response(
-        self, leader_id: int, parts: list[_Part], count: int, response: bytes | RpcError
-    ) -> None:
-        """Handle the leader's response to ``_forward_batch``, which sent ``count`` renewals.
-
-        If the leader is too old to know batches, each renewal is repeated alone.
-        """
+    def _on_batch_response(self, leader_id: int, parts: list[_Part], response: bytes | RpcError) -> None:
+        """Handle the leader's response to ``_forward_batch``."""
         self._calls[leader_id] -= 1
         if isinstance(response, bytes):
             self._record_ttls(parts, msgspec.msgpack.decode(response, type=list[int | None]))
-        elif response.code == Status.UNIMPLEMENTED:
-            self._record_ttls(parts, [None] * count)
         else:
             for progress, positions in parts:
                 self._pending.add(progress.party, -len(positions))

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 import trio
 
-from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import traffic_pb2 as rpc
 from tercet.net.server.parts import MemberParts
 from tercet.net.world import World
@@ -63,13 +63,10 @@ class TrafficService:
         try:
             payload = await self._peer_calls.call_member(member_id, REPORT, b"", timeout)
             return MemberReport(member_id, name, msgspec.msgpack.decode(payload, type=Report))
-        except RpcError as error:
-            if error.code != Status.UNIMPLEMENTED:
-                return MemberReport(member_id, name, None, "did not respond")
+        except RpcError:
+            return MemberReport(member_id, name, None, "did not respond")
         except msgspec.DecodeError:
-            pass
-        # The member does not know the call, or its report has another format.
-        return MemberReport(member_id, name, None, "runs a version that cannot report its traffic")
+            return MemberReport(member_id, name, None, "sent a report that this member cannot read")
 
     async def _serve_report(self, _: bytes) -> bytes:
         await trio.lowlevel.checkpoint()

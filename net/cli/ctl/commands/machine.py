@@ -159,8 +159,7 @@ def jobs(context: Context) -> None:
         context, "jobs", job_state=context.text("state"), job_group=group, prefix=context.text("prefix")
     )
     field = response.fields[0]
-    # During a rolling upgrade, an older member lists the jobs of all groups.
-    listed = [job for job in response.jobs if group in ("", job.group)]
+    listed = response.jobs
     document = {**_field_document(field), "jobs": [_job_document(job) for job in listed]}
     now = time.time()
     lines = [_job_line(job, now) for job in listed]

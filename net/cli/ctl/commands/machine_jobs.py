@@ -135,8 +135,7 @@ def _list_jobs(
     while True:
         response = client.call(INSPECT, request, rpc.InspectResponse)
         for job in response.jobs:
-            # During a rolling upgrade, an older member lists the jobs of all groups.
-            if request.job_group in ("", job.group) and job.state != omitted_state:
+            if job.state != omitted_state:
                 states[job.item.key] = job.state
         if not response.next:
             return states

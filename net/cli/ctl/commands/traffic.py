@@ -30,7 +30,7 @@ def top(context: Context) -> None:
         response = call_once(context.settings(), "/tercetpb.Traffic/Top", rpc.TopRequest(), rpc.TopResponse)
     except RpcError as error:
         if error.code == Status.UNIMPLEMENTED:
-            raise Failure(ERROR, "the endpoint does not support top: it is etcd or an older Tercet") from None
+            raise Failure(ERROR, "the endpoint does not support top: it is not a Tercet member") from None
         raise
     if as_json:
         write(json.dumps(_document(response), separators=(",", ":")) + "\n")

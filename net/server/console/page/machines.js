@@ -65,7 +65,7 @@ function section(title, pager, content) {
 
 /** Return a result of `currentJobChoice`, with the pages of its jobs, workers and groups. */
 async function inspectJobTable({ field, state, key }, read) {
-  // The URL may name anything, and an older member lists neither workers nor groups.
+  // The URL may name anything.
   async function readOrExplain(part, selection) {
     try {
       return await read(part, { part: part.toUpperCase(), field, ...selection });

@@ -190,8 +190,8 @@ async def test_reads_end_by_the_timeout_of_the_client(proxy: Proxy, method: str)
 
 
 @with_shelf
-async def test_older_member_gets_one_batch_and_then_single_queries(proxy: Proxy) -> None:
-    async def drop_unknown_fields(request: Request) -> None:
+async def test_rejected_batch_is_followed_by_single_queries(proxy: Proxy) -> None:
+    async def send_empty_request(request: Request) -> None:
         request.messages[0] = b""
         await forward(request)
 
@@ -200,7 +200,7 @@ async def test_older_member_gets_one_batch_and_then_single_queries(proxy: Proxy)
 
     await store(proxy, 0, "tea")
     async with proxy.client() as client:
-        proxy.always("CallMany", drop_unknown_fields)
+        proxy.always("CallMany", send_empty_request)
         assert await gather(look_repeatedly, [0] * 8) == [["tea"] * 3] * 8
     assert proxy.hosts("CallMany") == "a"
 

@@ -285,17 +285,12 @@ def test_renewal_fails_if_leadership_cannot_be_confirmed() -> None:
     with_harness(test)
 
 
-@pytest.mark.parametrize("leader_has_batches", [True, False])
-def test_concurrent_renewals_share_one_call_to_the_leader(leader_has_batches: bool) -> None:
-    """A leader of an older build receives them one by one."""
-
+def test_concurrent_renewals_share_one_call_to_the_leader() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         methods: list[str] = []
 
         async def call_leader(method: str, payload: bytes) -> bytes:
             methods.append(method)
-            if method == "lease/renew-batch" and not leader_has_batches:
-                raise rpc_errors.unimplemented("tercet.Peer", method)
             return await harness.member.calls[method](payload)
 
         harness.member.call_leader = call_leader  # type: ignore[method-assign]
@@ -307,7 +302,7 @@ def test_concurrent_renewals_share_one_call_to_the_leader(leader_has_batches: bo
             rpc.LeaseKeepAliveResponse.FromString(one) for batch in batches for one in batch.responses
         ]
         assert [(response.ID, response.TTL) for response in responses] == [(7, 60), (9, 0), (-8, 90)]
-        assert methods == ["lease/renew-batch", *["lease/renew"] * (0 if leader_has_batches else 3)]
+        assert methods == ["lease/renew-batch"]
 
     with_harness(test)
 
