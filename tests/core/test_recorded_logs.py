@@ -1,4 +1,4 @@
-"""Replay the recorded log of each apply version: results and state must never change.
+"""Replay the recorded logs of apply versions: results and state must never change.
 
 ``recorded_logs/vN.jsonl`` has one line per entry, with its bytes, its result and a hash of each component of
 the state after it. The last line is the final state. ``pytest --rewrite`` creates a missing file, and never
@@ -28,6 +28,8 @@ from tests.support.core.applied_body import body_of
 from tests.support.core.recorded_workload import entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
+#: The oldest version, that of the released build, and all later ones. Entries do the same from 4 to 10.
+VERSIONS = (SUPPORTED[0], *range(10, SUPPORTED.stop))
 NAMES = {one.value: one.name for one in Command} | {number: name for name, number in AUTH_COMMANDS.items()}
 ADVICE = """
 Members that run this build would diverge from members that run an earlier one. Do not edit or re-record the
@@ -133,7 +135,7 @@ def record(version: int) -> Iterator[bytes]:
     yield msgspec.json.encode(state_of(machine))
 
 
-@pytest.fixture(params=SUPPORTED)
+@pytest.fixture(params=VERSIONS)
 def recorded(request: pytest.FixtureRequest) -> tuple[int, list[bytes]]:
     """An apply version and the lines of its log."""
     path = DIRECTORY / f"v{request.param}.jsonl"
