@@ -59,7 +59,8 @@ class Latencies:
         """Return the content of a ``.hgrm`` file, in milliseconds."""
         written = io.BytesIO()
         self._histogram.output_percentile_distribution(written, 1000.0)
-        # The library does not scale the standard deviation: findings/hdrhistogram-stddev-unscaled.sh
+        # The library does not scale the standard deviation:
+        # tests/upstream/findings/hdrhistogram-stddev-unscaled.sh
         corrected = f"StdDeviation   = {self.deviation * 1000:12.3f}]".encode()
         return re.sub(rb"StdDeviation   = +[\d.]+\]", corrected, written.getvalue())
 

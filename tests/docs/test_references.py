@@ -47,7 +47,7 @@ RECIPES = [
 NAMES = ROOT / "docs" / "reference" / "names.md"
 FAULTS = ROOT / "docs" / "faults.md"
 RAFT = ROOT / "docs" / "raft.md"
-FINDINGS = ROOT / "findings"
+FINDINGS = ROOT / "tests" / "upstream" / "findings"
 TRANSCRIPTS = ROOT / "tests" / "core" / "transcripts"
 
 PATH = re.compile(r"(?:core|jepsen_like|net|reports|sim|src|tests|docs)/[\w./-]*")

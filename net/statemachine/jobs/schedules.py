@@ -50,7 +50,7 @@ class Cron(NamedTuple):
         except CronSimError as problem:
             raise ValueError(str(problem)) from None
         # In an hour that the zone repeats, a match can lie in the past:
-        # findings/cronsim-next-match-lies-in-the-past.sh
+        # tests/upstream/findings/cronsim-next-match-lies-in-the-past.sh
         return next((match.timestamp() for match in matches if match.timestamp() > time), inf)
 
 

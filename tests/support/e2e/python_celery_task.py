@@ -33,7 +33,8 @@ def produce():
 def work():
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
         # kombu identifies the owner of a queue's lock by its process ID. A producer in this process would
-        # share the worker's lock, and fail when the worker releases it, also with etcd (see findings/).
+        # share the worker's lock, and fail when the worker releases it, also with etcd:
+        # tests/upstream/findings/kombu-etcd-threads-share-lock.sh
         subprocess.run([sys.executable, *sys.argv, "produce"], check=True, timeout=120)
         done = all_done.wait(60)
     if not done or results != {number: number + 100 for number in range(5)}:
