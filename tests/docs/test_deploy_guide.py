@@ -29,7 +29,10 @@ for n in n1 n2 n3; do configure $n ETCD_QUOTA_BACKEND_BYTES=16777216; done
 BEFORE_THE_CLUSTER_RUNS = ("", "Install Tercet", "Create the certificates", "Configure and start the members")
 #: Writes during these runbooks may be lost, but earlier ones must remain.
 MAY_LOSE_NEW_WRITES = ("Recover from a lost quorum", "Schedule backups", "Restore after a disaster")
-BEGIN_WITH_A_NEW_CLUSTER = ("Enable TLS", "Migrate from and to etcd")
+#: These lose the earlier data, and the workstation's certificate may not work after them.
+BEGIN_WITH_A_NEW_CLUSTER = (
+    "Give a cluster a secret", "Rotate the secret", "Enable TLS", "Migrate from and to etcd",
+)  # fmt: skip
 
 
 def test_settings_require_certificates_and_forbid_a_second_founding() -> None:

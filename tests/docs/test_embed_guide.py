@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -24,11 +24,14 @@ import tercet
 from tercet.net.background import compactor
 from tercet.net.embed import embedded
 
+from tests.support.docs.shell import Command, Shell, run_commands, sections
 from tests.support.e2e.processes import TIMEOUT, free_ports, wait_until
 from tests.support.paths import ROOT
 from tests.support.user_pytest import run_pytest
 
 GUIDE = (ROOT / "docs" / "embed.md").read_text()
+REFERENCE = (ROOT / "docs/reference/embedded-members.md").read_text()
+SECRET_HEADING = "Close the cluster with a secret"
 
 
 @pytest.fixture
@@ -100,12 +103,15 @@ def run_command_line(start: str, guide: str) -> None:
 
 
 @pytest.mark.costly
-def test_restored_node_has_the_votes_of_the_backup(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("secret", [None, "ab" * 32], ids=["plaintext", "secret"])
+def test_restored_node_has_the_votes_of_the_backup(
+    secret: str | None, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(folder)
     program = runpy.run_path("votes.py")
     votes = program["Votes"]
     address = program["PEERS"]["n1"]
-    member = partial(tercet.member, "n1", machines=[votes], initial_cluster_token="votes-staging")
+    member = partial(tercet.member, "n1", machines=[votes], secret=secret)
 
     async def back_up_and_restore() -> None:
         with trio.fail_after(TIMEOUT):
@@ -124,14 +130,61 @@ def test_restored_node_has_the_votes_of_the_backup(folder: Path, monkeypatch: py
 @pytest.mark.costly
 def test_certificates_have_the_documented_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run_command_line("tercet certs", GUIDE)
-    assert set(re.findall(r"`(\w+\.(?:crt|key))`", GUIDE)) <= {path.name for path in Path("certs").iterdir()}
+    run_command_line("tercet certs", REFERENCE)
+    names = set(re.findall(r"`(\w+\.(?:crt|key))`", REFERENCE))
+    assert names
+    assert names <= {path.name for path in Path("certs").iterdir()}
+
+
+@pytest.mark.costly
+@pytest.mark.needs("etcdctl")
+def test_node_beyond_loopback_starts_only_with_the_secret_and_admits_its_holders(folder: Path) -> None:
+    peer, client = free_ports(2)
+    (folder / "node.py").write_text(f"""
+import tercet, trio
+
+async def main():
+    peers = {{"n1": "127.0.0.1:{peer}"}}
+    async with tercet.member("n1", peers=peers, listen_client_urls="http://0.0.0.0:{client}"):
+        print("ready", flush=True)
+        await trio.sleep_forever()
+
+trio.run(main)
+""")
+    create, export, certificate = sections(GUIDE)[SECRET_HEADING]
+    tool = f"tercetctl --endpoints 127.0.0.1:{client}"
+    etcdctl = f"ETCDCTL_API=3 etcdctl --endpoints https://127.0.0.1:{client} {certificate.shown[0]}"
+    failed = "exit status 1"
+    commands = [
+        Command("python node.py", ["n1 needs a secret", failed]),
+        create,
+        export,
+        Command("python node.py > log 2>&1 &"),
+        Command("until grep ^ready log; do kill -0 $! || exit; sleep 0.1; done"),
+        Command(f"{tool} put greeting hello", ["OK"]),
+        Command(f"(unset TERCET_SECRET; TERCET_SECRET_FILE=votes.secret {tool} get greeting)", ["hello"]),
+        certificate,
+        Command(f"{etcdctl} get greeting", ["hello"]),
+        Command("unset ETCDCTL_COMMAND_TIMEOUT ETCDCTL_DIAL_TIMEOUT"),
+        Command(f"TERCET_SECRET=$(tercet secret) {tool} get greeting", ["has another secret", failed]),
+        Command(f"(unset TERCET_SECRET; {tool} get greeting)", ["may require a secret", failed]),
+        Command("grep 'has no secret' log"),
+    ]
+    with closing(Shell(folder)) as shell:
+        run_commands(commands, shell)
+
+
+def test_each_quoted_mismatch_is_in_the_code() -> None:
+    section = GUIDE.partition(f"## {SECRET_HEADING}")[2].partition("\n## ")[0]
+    quotes = re.findall(r"`(.*?)`", " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE)))
+    code = (ROOT / "net/tls/mismatch.py").read_text()
+    assert quotes
+    assert [quote for quote in quotes if quote not in code] == []
 
 
 def test_compaction_table_matches_the_code() -> None:
-    reference = (ROOT / "docs/reference/embedded-members.md").read_text()
-    assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in reference
-    assert f" 1/{compactor._GROWTH_DIVISOR} " in reference
+    assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in REFERENCE
+    assert f" 1/{compactor._GROWTH_DIVISOR} " in REFERENCE
 
 
 def read_until(process: subprocess.Popen[str], text: str) -> None:
