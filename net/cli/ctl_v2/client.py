@@ -192,6 +192,13 @@ class Client:
     def _describe(self, problem: Exception, endpoint: str) -> str:
         if isinstance(problem, TimeoutError):
             return f"client: endpoint {endpoint} exceeded header timeout"
+        from tercet.net.tls.mismatch import MAY_REQUIRE_SECRET, read_error
+
+        if self._tls is not None and self._tls.from_secret and isinstance(problem, OSError):
+            return reason(read_error(problem), endpoint)
+        is_closed = isinstance(problem, ConnectionResetError | BrokenPipeError)
+        if is_closed and urlsplit(endpoint).scheme == "http":
+            return f"{reason(problem, endpoint)}; {MAY_REQUIRE_SECRET}"
         return reason(problem, endpoint)
 
     def _send_to(self, endpoint: str, request: Request, seconds: float | None) -> Response:
