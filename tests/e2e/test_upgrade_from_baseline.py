@@ -1,8 +1,7 @@
-"""The upgrade promise of docs/operations.md, with the real build that it names as the baseline."""
+"""The upgrade promise of docs/operations.md, with the real released build."""
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -19,15 +18,13 @@ from tercet.core.apply_version import SUPPORTED
 
 from tests.support.e2e import shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
-from tests.support.e2e.builds import install_build
+from tests.support.e2e.builds import BASELINE, install_build
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
 from tests.support.e2e.shop import Shop
 from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
 from tests.support.net.statemachine import jobs
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
-from tests.support.paths import DOCS
 
-[BASELINE] = re.findall(r"baseline is commit `(\w+)`", (DOCS / "operations.md").read_text())
 CURRENT = Path(sys.executable)
 #: The logs are short, so a member that was down needs a snapshot. Members that differ raise an alarm.
 FLAGS = ("--snapshot-count", "20", "--snapshot-catchup-entries", "5", "--corrupt-check-time", "1s")

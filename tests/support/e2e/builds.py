@@ -8,6 +8,19 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
+#: The released build. This build shares a cluster only with it.
+BASELINE = "b087b62d"
+#: For each kind of stored file and each version of its format, the oldest commit whose files must open.
+OLDEST_COMMITS = {
+    ("data", 6): "7e2ca699",
+    ("backup", 4): "28a897c4",
+    ("backup", 5): "420bfedc",
+    ("backup", 6): "7e2ca699",
+    ("export", 1): "7e2ca699",
+    ("trace", 2): "b087b62d",
+    ("history", 1): "b087b62d",
+}
+
 
 def install_build(commit: str, directory: Path, requirement: str = ".") -> Path:
     """Install a commit with its own pinned dependencies below ``directory``, and return its interpreter."""
