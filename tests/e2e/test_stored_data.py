@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import lzma
-import subprocess
-from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -16,28 +14,19 @@ import pytest
 
 import tercet
 from tercet.core import __version__
-from tercet.core.data_format import BACKUP_FORMAT, DATA_FORMAT, OLDEST_BACKUP_FORMAT
+from tercet.core.data_format import DATA_FORMAT
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.statemachine.admin.backup_rows import machine_rows_of
-from tercet.net.statemachine.admin.export_file import EXPORT_FORMAT
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import Schema
 
-from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
+from tests.support.e2e.processes import TIMEOUT, Cluster
+from tests.support.e2e.samples import each_stored, extract, read_backup, restore, tercetctl, unpack
 from tests.support.e2e.shop import Shop, Sold
-from tests.support.e2e.stored_data import DIRECTORY, FLAGS, LEASE, read_backup
+from tests.support.e2e.stored_data import FLAGS, LEASE
 
 pytestmark = pytest.mark.needs("etcdctl")
-
-
-def each_stored(kind: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("stored", sorted(DIRECTORY.glob(f"{kind}-*")), ids=attrgetter("name"))
-
-
-def unpack(stored: Path, directory: Path) -> str:
-    (directory / stored.stem).write_bytes(lzma.decompress(stored.read_bytes()))
-    return str(directory / stored.stem)
 
 
 def use_machine(db: tercet.SyncClient) -> None:
@@ -70,14 +59,6 @@ def use_everything(cluster: Cluster) -> None:
     assert (member.data_dir / "member/format").read_text().split() == [str(DATA_FORMAT), __version__]
 
 
-def test_every_format_has_stored_data() -> None:
-    backups = [f"backup-{version}" for version in range(OLDEST_BACKUP_FORMAT, BACKUP_FORMAT + 1)]
-    for name in (*backups, f"data-{DATA_FORMAT}", f"export-{EXPORT_FORMAT}"):
-        assert any(DIRECTORY.glob(f"{name}-*")), (
-            f"{name} is missing: see 'Change a format' in CONTRIBUTING.md"
-        )
-
-
 @each_stored("backup")
 def test_status_names_the_build(stored: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert run_program(ETCDUTL, ["snapshot", "status", unpack(stored, tmp_path)], {}) == 0
@@ -102,10 +83,7 @@ def test_backup_has_the_rows_that_protect_events_and_timers_in_a_deployment(stor
 def test_backup_is_restored(stored: Path, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, flags=FLAGS, token="etcd-cluster")
     [member] = cluster.members
-    url = f"http://{HOST}:{member.peer_port}"
-    flags = ["--name=n1", f"--initial-cluster=n1={url}", f"--initial-advertise-peer-urls={url}"]
-    restore = ["snapshot", "restore", unpack(stored, tmp_path), f"--data-dir={member.data_dir}"]
-    assert run_program(ETCDUTL, [*restore, *flags], {}) == 0
+    restore(stored, member)
     with cluster:
         use_everything(cluster)
 
@@ -116,8 +94,7 @@ def test_backup_is_restored(stored: Path, tmp_path: Path) -> None:
 def test_data_directory_is_opened(stored: Path, source: str, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, flags=FLAGS, token="etcd-cluster")
     [member] = cluster.members
-    member.data_dir.mkdir(0o700)
-    subprocess.run(["tar", "-xf", unpack(stored, tmp_path)], cwd=member.data_dir, check=True)
+    extract(stored, member.data_dir)
     if source == "wal":
         (member.data_dir / "member/backend").unlink()
     with cluster:
@@ -128,7 +105,6 @@ def test_data_directory_is_opened(stored: Path, source: str, tmp_path: Path) -> 
 @each_stored("export")
 def test_export_is_imported(stored: Path, tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=FLAGS) as cluster:
-        ctl = [*CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.endpoints]
-        subprocess.run([*ctl, "machine", "import", unpack(stored, tmp_path)], env=environment(), check=True)
+        tercetctl(cluster.members[0], "machine", "import", unpack(stored, tmp_path))
         with tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db:
             use_machine(db)

@@ -1,31 +1,29 @@
 """Save sample data with the build of a commit: ``python -m tests.support.e2e.stored_data COMMIT``.
 
 This adds a backup to ``tests/e2e/stored_data``. If the commit has the current data format, it also adds a
-data directory and an export. Each name has the format version and the commit, and no file is ever replaced.
+data directory, an export, a history, and the samples of ``stored_controls`` and ``stored_nodes``. Each name
+has the format version and the commit, and no file is ever replaced. A second argument is the interpreter
+in which that commit is already installed, with the extra ``testing``.
 """
 
 from __future__ import annotations
 
-import lzma
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import msgspec
+import cbor2
 
 import tercet
 from tercet.core.data_format import DATA_FORMAT
-from tercet.core.etcd.snapshot import Import
 
-from . import shop
+from . import shop, stored_controls, stored_nodes
 from .builds import install_build
 from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster
+from .samples import Samples, data_format_of
 from .shop import CENTURY_SECONDS, Shop, Sold
-from tests.support.paths import TESTS
 
-DIRECTORY = TESTS / "e2e" / "stored_data"
 MACHINE_FLAGS = ("--machine", f"{shop.__file__}:Shop")
 FLAGS = (*MACHINE_FLAGS, "--enable-v2", "--bcrypt-cost", "4")
 LEASE = 0x77
@@ -45,10 +43,19 @@ _COMMANDS = (
     "user grant-role ann app",
     "auth enable",
 )
+#: Writes the history of a simulated run under faults. A campaign would save only that of a failing run.
+_RECORD_HISTORY = """
+import sys
+from tercet.jepsen_like.campaign.constraints import parse_constraints
+from tercet.jepsen_like.campaign.plan import run_plan
+from tercet.jepsen_like.campaign.planner import campaign_plans
+from tercet.jepsen_like.history.format import encode
 
-
-def read_backup(data: bytes) -> Import:
-    return Import(lambda offset, length: data[offset : offset + length], len(data))
+[plan] = campaign_plans([1], parse_constraints(workloads="mix", sizes=[3], seconds=2))
+result, record = run_plan(plan)
+assert result.verdict == "valid", result.reason
+sys.stdout.buffer.write(encode(record.history))
+"""
 
 
 def use_peers(cluster: Cluster, *flags: str) -> None:
@@ -76,34 +83,44 @@ def _fill(cluster: Cluster) -> None:
         cluster.etcdctl(*command.split())
 
 
-def _store(name: str, data: bytes) -> None:
-    with lzma.open(DIRECTORY / f"{name}.xz", "x") as file:
-        file.write(data)
-
-
-def save(commit: str, python: Path, directory: Path) -> None:
-    """Run the build of ``python`` in the empty ``directory``, and store its files."""
+def _save_shop(samples: Samples, directory: Path) -> bool:
+    """Return whether the build has the current data format."""
     cluster = Cluster(directory, flags=FLAGS)
     [member] = cluster.members
-    member.program = [str(python.with_name("tercet"))]
+    member.program = [samples.program("tercet")]
     if b"--peers" in subprocess.check_output([*member.program, "--help-flags"], stderr=subprocess.STDOUT):
         use_peers(cluster, *FLAGS)  # the backup then has a cluster ID
-    ctl = [str(python.with_name("tercetctl")), *CTL_TIMEOUT_FLAGS, f"--endpoints={member.endpoint}"]
+    ctl = [samples.program("tercetctl"), *CTL_TIMEOUT_FLAGS, f"--endpoints={member.endpoint}"]
     with cluster:
         _fill(cluster)
         for command in ("snapshot save backup", "machine export shop export"):
             subprocess.run([*ctl, "--user=root:secret", *command.split()], cwd=directory, check=True)
         assert member.stop() == 0
-    backup = (directory / "backup").read_bytes()
-    _store(f"backup-{read_backup(backup).versions.format}-{commit}.db", backup)
-    if int((member.data_dir / "member/format").read_text().split()[0]) == DATA_FORMAT:
-        archive = shutil.make_archive(str(directory / "archive"), "tar", member.data_dir)
-        _store(f"data-{DATA_FORMAT}-{commit}.tar", Path(archive).read_bytes())
-        export = (directory / "export").read_bytes()
-        header = msgspec.json.decode(export.splitlines()[0])
-        _store(f"export-{header['format_version']}-{commit}.jsonl", export)
+    samples.add_backup(directory / "backup")
+    if data_format_of(member.data_dir) != DATA_FORMAT:
+        return False
+    samples.add_data(member.data_dir)
+    samples.add_export(directory / "export")
+    return True
+
+
+def _save_history(samples: Samples) -> None:
+    history = subprocess.check_output([samples.python, "-P", "-c", _RECORD_HISTORY])
+    samples.add("history", cbor2.loads(history)["version"], "cbor", history)
+
+
+def save(commit: str, python: Path, directory: Path) -> None:
+    """Run the build of ``python`` in the empty ``directory``, and store its files."""
+    samples = Samples(commit, python)
+    if _save_shop(samples, directory / "shop"):
+        stored_controls.save(samples, directory / "controls")
+        stored_nodes.save(samples, directory / "nodes")
+        _save_history(samples)
+    samples.store()
 
 
 if __name__ == "__main__":
     with TemporaryDirectory() as temporary:
-        save(sys.argv[1], install_build(sys.argv[1], Path(temporary)), Path(temporary, "member"))
+        commit, *given = sys.argv[1:]
+        python = Path(given[0]) if given else install_build(commit, Path(temporary), ".[testing]")
+        save(commit, python, Path(temporary, "members"))
