@@ -1,5 +1,5 @@
 # Member configuration for --config-file or ETCD_CONFIG_FILE, in the format of etcd's etcd.conf.yml.
-# When this file is used, flags and other variables are ignored.
+# When this file is used, flags and other ETCD_* variables are ignored. TERCET_SECRET still applies.
 name: default
 data-dir: /var/lib/tercet/default.etcd
 # All members, such as n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3.

@@ -21,6 +21,7 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tercet.net.config.access import guard_node
 from tercet.net.config.command_line import parse
 from tercet.net.config.flag_table import FLAGS
 from tercet.net.real.launch import TERCET
@@ -65,10 +66,36 @@ def test_compose_members_compact_and_reject_foreign_pages() -> None:
     """``tests/e2e/test_containers.py`` runs them, but ends before their first compaction."""
     for service in yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values():
         variables = service["environment"] | {"ETCD_INITIAL_CLUSTER_STATE": "new"}
-        config = parse(service["command"], variables).config
+        startup = parse(service["command"], variables)
+        config = guard_node(startup.config, startup.given)
         assert config.auto_compaction_retention == 3600.0
         assert config.reject_cross_origin
         assert set(config.host_whitelist) == {"localhost", "127.0.0.1", *config.peers}
+
+
+@pytest.mark.parametrize(
+    ("variables", "starts"),
+    [
+        ({}, False),
+        ({"ETCD_TRUSTED_NETWORK": "false", "TERCET_SECRET": ""}, False),
+        ({"ETCD_TRUSTED_NETWORK": "true"}, True),
+        ({"TERCET_SECRET": "5e" * 32}, True),
+        ({"TERCET_SECRET_FILE": "/run/secrets/tercet"}, True),
+        ({"ETCD_LISTEN_CLIENT_URLS": "http://0.0.0.0:2379"}, True),
+    ],
+)
+def test_image_opens_its_default_address_only_to_whom_the_user_has_chosen(
+    variables: dict[str, str], starts: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "etcd").symlink_to("/bin/true")
+    environment = {"PATH": f"{tmp_path}:/bin", **variables}
+    done = subprocess.run(["/bin/sh", PACKAGING / "entrypoint"], env=environment, capture_output=True)
+    assert (done.returncode == 0, b"needs a secret" not in done.stderr) == (starts, starts)
+
+
+def test_systemd_lets_a_local_member_ask_the_kernel_for_its_clients_users() -> None:
+    settings = dict(settings_of(PACKAGING / "tercet.service"))
+    assert "AF_NETLINK" in settings["RestrictAddressFamilies"].split()
 
 
 def test_systemd_never_gives_up_on_a_member_and_boots_without_it() -> None:
