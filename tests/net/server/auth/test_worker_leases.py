@@ -15,7 +15,8 @@ import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.machines_pb2 import CallManyRequest, CallManyResponse
 from tercet.net.client.state_machines import call_machine
-from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.server.machines.leader import Leader
+from tercet.net.statemachine.classes.definition import Function, definition_of
 from tercet.sim.faults.operator import LOGIN, call_unary
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -221,6 +222,82 @@ def test_join_with_invalid_arguments_fails_as_any_call_does() -> None:
             await users.worker.call("queue.jobs.join", "no lease", "node", 1, [])
 
     with_users(test)
+
+
+async def send_joins(db: tercet.Client, *groups: list[str]) -> CallManyResponse:
+    """Send one request, with a group of joins for each list of JSON arguments."""
+    calls: Any = [{"machine": "queue", "method": "jobs.join", "arguments": group} for group in groups]
+    request = CallManyRequest(calls=calls)
+    return await db._client.call("/tercetpb.Machines/CallMany", request, CallManyResponse.FromString)
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        '[LEASE, "node", 1, []]',
+        '[LEASE, "node", 1, []' + " " * 100_000 + "]",
+        ' \n{"labels": [], "slots": 1, "node": "node", "worker": LEASE}',
+        '{"w\\u006frker": LEASE, "node": "node", "slots": 1, "labels": []}',
+        '{"worker": OWN, "node": "node", "slots": 1, "labels": [], "worker": LEASE}',
+    ],
+    ids=["array", "padded", "object", "escaped", "repeated"],
+)
+def test_each_spelling_of_a_join_is_checked(template: str) -> None:
+    async def test(users: Users) -> None:
+        own, used = [(await users.worker._client.lease_grant(600)).id for _ in range(2)]
+        await attach(users.stranger, used)
+        good, bad = (template.replace("OWN", str(own)).replace("LEASE", str(lease)) for lease in (own, used))
+        response = await send_joins(users.worker, [good, bad], [bad, good])
+        assert [[failure.position for failure in group.failures] for group in response.groups] == [[1], [0]]
+        assert "needs a lease of its own" in str(response)
+        await wait_for_counts(users.root, 0, workers=1)
+
+    with_users(test)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["", "[]", "{}", "[true]", '["1", "node", 1, []]', "[1," + "[" * 50_000, "[0" + ",0" * 50_000 + "]"],
+    ids=["nothing", "array", "object", "bool", "text", "deep", "long"],
+)
+def test_join_without_a_usable_lease_is_refused_without_decoding_all_arguments(
+    arguments: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(users: Users) -> None:
+        monkeypatch.setattr(Function, "decode_arguments", lambda *_: pytest.fail("decoded"))
+        response = await send_joins(users.worker, [arguments])
+        assert len(response.groups[0].failures) == 1
+
+    with_users(test)
+
+
+@pytest.mark.parametrize(("padding", "count"), [(300_000, 1), (0, 1024)], ids=["bytes", "calls"])
+def test_leader_checks_a_bounded_amount_of_joins_in_one_step(
+    padding: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_requests = Leader._take_requests
+    queued_and_taken: list[tuple[int, int]] = []
+
+    def take_from_backlog(leader: Leader, *arguments: Any) -> Any:
+        queued = len(leader._queue)
+        result = take_requests(leader, *arguments)
+        queued_and_taken.append((queued, queued - len(leader._queue)))
+        return result
+
+    async def test(users: Users) -> None:
+        lease = await users.worker._client.lease_grant(600)
+        await join(users.worker, Queue, lease.id)
+        joins = [f'[{lease.id}, "node", 1, []{" " * padding}]'] * count
+        monkeypatch.setattr(Leader, "_take_requests", take_from_backlog)
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as paused:
+                paused.setattr(Leader, "_evaluate", lambda leader, _: leader._await_commit())
+                for _ in range(3):
+                    nursery.start_soon(send_joins, users.worker, joins)
+                await trio.sleep(0.5)
+
+    with_users(test)
+    assert queued_and_taken[0] == (3, 1)
 
 
 def test_imported_copy_of_a_worker_does_not_take_its_lease() -> None:
