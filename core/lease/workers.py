@@ -63,12 +63,8 @@ def guard_keys(groups: Groups, lease_ids: Iterable[int]) -> Iterator[bytes]:
     """Yield the guard key of each worker that has one of these leases, even if the lease has just ended."""
     if _SCHEMAS not in groups:
         return
-    tables = [
-        table
-        for machine, schema_row in groups[_SCHEMAS].items()
-        for table in _job_tables(machine, schema_row)
-        if table.workers_group in groups
-    ]
+    all_tables = _all_job_tables(_SchemasKey(groups[_SCHEMAS]))
+    tables = [table for table in all_tables if table.workers_group in groups]
     for lease_id in lease_ids:
         row_key = b"i" + (lease_id + 2**64).to_bytes(9)  # as in ``table_keys``
         for table in tables:
@@ -87,7 +83,28 @@ class _StoredField(msgspec.Struct, array_like=True):
     row: str  # the name under which a field is stored, which a rename does not change
 
 
-@lru_cache(1024)
+class _SchemasKey:
+    """Identifies the content of a group in constant time.
+
+    An entry replaces the groups that it changes. Only loading changes one in place, and that adds rows.
+    """
+
+    def __init__(self, schemas: Group) -> None:
+        self.schemas = schemas  # while this refers to it, no other group has its ``id``
+        self._identity = (id(schemas), len(schemas))
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _SchemasKey) and self._identity == other._identity
+
+
+@lru_cache(16)  # each member in this process needs one result
+def _all_job_tables(key: _SchemasKey) -> list[_JobTable]:
+    return [table for machine, row in key.schemas.items() for table in _job_tables(machine, row)]
+
+
 def _job_tables(machine: bytes, schema_row: bytes) -> list[_JobTable]:
     try:
         name = machine.decode()

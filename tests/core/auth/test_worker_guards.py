@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -9,6 +11,7 @@ import tercet
 from tercet.core import rpc_errors
 from tercet.core.apply_version import GUARDED_WORKERS
 from tercet.core.group import Group
+from tercet.core.lease import workers as workers_module
 from tercet.core.lease.workers import guard_keys
 from tercet.core.machine import Command, encode_command
 from tercet.core.raft.types import Entry
@@ -69,6 +72,24 @@ def test_only_a_worker_that_was_not_imported_has_a_guard_key(stamp: int) -> None
 )
 def test_malformed_schema_has_no_workers(schema: bytes) -> None:
     assert not list(guard_keys({SCHEMAS: Group({b"queue": schema})}, [LIVE]))
+
+
+def test_unchanged_schemas_are_decoded_once_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    decode = Mock(wraps=workers_module._decode_array)
+    monkeypatch.setattr(workers_module, "_decode_array", decode)
+    schema = worker_rows(live=LIVE, imported=IMPORTED)[SCHEMAS].put[b"queue"]
+    schemas = Group({b"machine%d" % number: schema for number in range(2000)})
+    for _ in range(3):
+        assert not list(guard_keys({SCHEMAS: schemas}, [LIVE]))
+    assert decode.call_count == len(schemas)
+
+
+def test_schema_that_is_loaded_after_a_lookup_is_found() -> None:
+    groups = {name: Group(writes.put) for name, writes in worker_rows(live=LIVE, imported=IMPORTED).items()}
+    schema = groups[SCHEMAS].pop(b"queue")
+    assert not list(guard_keys(groups, [LIVE]))
+    groups[SCHEMAS][b"queue"] = schema
+    assert list(guard_keys(groups, [LIVE])) == [GUARD_KEY]
 
 
 def test_guard_key_follows_the_renaming_of_a_job_table() -> None:
