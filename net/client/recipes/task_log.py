@@ -10,6 +10,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +32,17 @@ SLOW_CLEANUP_SECONDS: Final = 1.0  # Fixed: it ends no cleanup.
 class _ExpectedEnd(NamedTuple):
     due_at: float  # on the monotonic clock
     reason: str  # of the cancellation
+
+
+@dataclass(frozen=True, slots=True)
+class _Warning:
+    """Warnings with the same template share a limit. Their summary shows the text of the first."""
+
+    template: str
+    text: str = field(compare=False)
+
+    def __str__(self) -> str:
+        return self.text
 
 
 class _RunningTask:
@@ -140,11 +152,15 @@ class TaskLog:
                 task.expected_end = None
 
     def _warn(self, context: Context, template: str, fields: dict[str, str]) -> None:
-        if self._limiter.try_admit("warn", template, fields):
-            self._write(context, logging.WARNING, "%s", template.format_map(fields))
+        warning = _Warning(template, template.format_map(fields))
+        if self._limiter.try_admit("warn", warning, fields):
+            self._write(context, logging.WARNING, "%s", warning.text)
 
-    def _write_summary(self, _level: str, message: str, fields: dict[str, object]) -> None:
-        self._write(self._block_context, logging.WARNING, "%s %s: %s", self._block, message, fields)
+    def _write_summary(self, _level: str, _message: str, fields: dict[str, object]) -> None:
+        count = fields["suppressed"]
+        lines = "1 log line" if count == 1 else f"{count} log lines"
+        template = "%s suppressed %s similar to: %s"
+        self._write(self._block_context, logging.WARNING, template, self._block, lines, fields["message"])
 
     def _write(self, context: Context, level: int, template: str, *arguments: object, **options: Any) -> None:
         """Log with the program's context variables that belong to the Trio ``context``."""

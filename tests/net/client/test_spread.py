@@ -64,7 +64,8 @@ def test_tasks_that_keep_ending_do_not_flood_the_log(log: list[str]) -> None:
     with_cluster(test)
     *lines, summary = log
     assert len(lines) == LINES_MAX
-    assert f"'suppressed': {len(ended) - LINES_MAX}" in summary
+    assert f"suppressed {len(ended) - LINES_MAX} log lines similar to: " in summary
+    assert "{" not in summary
 
 
 def test_late_claim_takes_no_key_from_its_new_owner(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,7 +153,7 @@ def test_full_database_stops_no_task_and_no_body(log: list[str]) -> None:
             await nodes.until_shares(1, x=2, z=2)
 
     with_cluster(test)
-    assert sum("space exceeded" in message for message in log) == 2
+    assert sum("space exceeded" in message and "suppressed" not in message for message in log) == 2
 
 
 def test_damaged_listing_is_ignored() -> None:

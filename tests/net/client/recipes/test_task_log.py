@@ -8,14 +8,17 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
 import pytest
 import trio
+from trio.testing import MockClock
 
 import tercet
 from tercet import Client, SimulatedWorld
+from tercet.net.client.recipes.task_log import TaskLog
 from tercet.net.common.warning_limiter import INTERVAL_SECONDS, LINES_MAX
 
 from tests.support.net.statemachine.jobs import Queue
@@ -45,7 +48,7 @@ class Log(logging.Handler):
 
     def suppressed(self) -> int:
         text = "\n".join(record.getMessage() for record in self.records)
-        return sum(map(int, re.findall(r"'suppressed': (\d+)", text)))
+        return sum(map(int, re.findall(r"suppressed (\d+) log line", text)))
 
 
 @pytest.fixture
@@ -185,3 +188,19 @@ def test_task_that_outlives_its_deleted_job_is_logged(log: Log) -> None:
     block = Block("work", "trio")
     block.run(program)
     assert len(log.records) == 1
+
+
+@pytest.mark.parametrize(("count", "lines"), [(1, "1 log line"), (2, "2 log lines")])
+def test_summary_is_a_sentence_that_quotes_the_first_warning(log: Log, count: int, lines: str) -> None:
+    async def main() -> None:
+        logger = ContextVar[logging.Logger]("logger")
+        logger.set(logging.getLogger("tercet.work"))
+        clock: Any = SimpleNamespace(monotonic=trio.current_time, timeout=trio.move_on_after)
+        task_log = TaskLog(clock, logger, "the worker")
+        async with task_log.open():
+            for number in range(LINES_MAX + count):
+                task_log.warn("{jobs} joins again: {error}", jobs="parcels", error=f"error {number}")
+
+    trio.run(main, clock=MockClock())
+    summary = log.records[-1].getMessage()
+    assert summary == f"the worker suppressed {lines} similar to: parcels joins again: error 0"
