@@ -46,6 +46,9 @@ def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
             _, outcome = different.pop(f"m3_auth/user-{case}")
             assert outcome["exit"] == 128
             assert outcome["stderr"].startswith("Error: the password ")
+        expected, got = different.pop("m3_auth/user-add-no-password-colon")
+        assert got | {"stderr": ""} == expected
+        assert got["stderr"].startswith("Warning: with --no-password")
         for case in ("user-list-after", "root-user-list"):
             expected, got = different.pop(f"m3_auth/{case}")
             assert got == expected | {"stdout": re.sub("nopw\n|piped[24]\n", "", expected["stdout"])}

@@ -10,7 +10,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..blocking_client import BlockingClient, call_once
 from ..context import Context
-from ..output import write
+from ..output import write, write_error
 from ..passwords import check_end_of_input, check_password_argument, new_password, piped_password
 from .kv import key_range
 
@@ -66,9 +66,25 @@ def user_add(context: Context) -> None:
     name = _only_name(context, "user add", "user")
     password = context.text("new-user-password")
     options = auth_pb2.UserAddOptions(no_password=context.flag("no-password"))
-    if password:
+    if "new-user-password" in context.given:
+        context.require(
+            not options.no_password,
+            "--no-password and --new-user-password are mutually exclusive: omit --no-password to set the"
+            " password, or --new-user-password for a user who has only a certificate",
+        )
+        context.require(
+            bool(password),
+            "--new-user-password is empty: pass the password, or omit the flag to be asked for it;"
+            " for a user who has only a certificate, use --no-password instead",
+        )
         check_password_argument(password)
-    elif not options.no_password:
+    elif options.no_password:
+        if ":" in name:  # valid in etcdctl, and in the common name of a certificate
+            write_error(
+                "Warning: with --no-password, the text after the colon is part of the user name;"
+                " if it is a password, delete this user, and add it again without --no-password\n"
+            )
+    else:
         name, colon, password = name.partition(":")
         if colon:
             context.require(bool(name), "empty user name is not allowed")

@@ -204,6 +204,27 @@ def test_argument_that_is_not_utf_8_is_rejected(shell: Shell, command: str) -> N
     assert_rejected(shell.pipe(b"", command + os.fsdecode(b"s3cr\xe9t")), "UTF-8")
 
 
+@pytest.mark.parametrize("password", ["s3cret", ""])
+def test_password_flag_with_no_password_is_rejected(shell: Shell, password: str) -> None:
+    outcome = shell.pipe(b"", f"user add ann --no-password --new-user-password={password}")
+    assert_rejected(outcome, "--no-password", "--new-user-password", "omit")
+
+
+@pytest.mark.parametrize("command", ["user add ann", "user add ann:s3cret", ADD])
+def test_empty_password_flag_is_rejected_although_there_is_another_password(
+    shell: Shell, command: str
+) -> None:
+    outcome = shell.pipe(b"s3cret\ns3cret\n", f"{command} --new-user-password=")
+    assert_rejected(outcome, "--new-user-password is empty")
+
+
+def test_colon_with_no_password_warns_that_it_is_part_of_the_name(shell: Shell) -> None:
+    outcome = shell.pipe(b"", "user add ann:s3cret --no-password")
+    assert (outcome.status, outcome.passwords) == (0, [""])
+    assert "part of the user name" in outcome.stderr
+    assert "s3cret" not in outcome.stderr
+
+
 def test_v2_user_with_an_empty_password_is_an_invalid_argument(shell: Shell) -> None:
     outcome = shell.pipe(b"", "v2 user add ann:")
     assert_rejected(outcome, "is empty", "omit the colon")
