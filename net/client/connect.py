@@ -10,7 +10,7 @@ from ..common.address import read_url
 from ..real.client_world import client_world
 from ..tls.context import ClientCredentials
 from ..tls.directory import client_tls, reject_plaintext
-from ..tls.secret import Secret, SecretArgument, find_secret
+from ..tls.secret import Secret, SecretArgument, certificate_user, find_secret
 from ..tls.settings import ClientTls
 from ..world import CURRENT_WORLD, World
 from .client import Client
@@ -94,7 +94,7 @@ def connect(
         urls = [DEFAULT_ENDPOINT, *LOCAL_FALLBACKS]
         identity = ClusterIdentity(LOCAL_FALLBACKS)
     login = _credentials(environment, user, password)
-    user, password = login or ("", "")
+    user, password = login or ("", password)
     has_tls_arguments = bool(cacert or cert or key or insecure_skip_tls_verify)
     if isinstance(secret, str) and (has_tls_arguments or tls is not None):
         raise ValueError("secret= replaces tls, cacert, cert, key and insecure_skip_tls_verify: omit them")
@@ -106,8 +106,7 @@ def connect(
     else:
         settings = _tls_settings(environment, cacert, cert, key, insecure_skip_tls_verify)
         if shared := _secret_of(environment, secret, settings):
-            # If authentication is enabled after this client has tried to log in, it must not become root.
-            settings = world.cached(Secret.client_tls, shared, "" if password else user or "root")
+            settings = world.cached(Secret.client_tls, shared, certificate_user(user, password))
         # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
         elif settings is not None and any(read_url(url).secure is not False for url in urls):
             # Report unusable files now, not after the timeout.

@@ -66,8 +66,9 @@ def _describe_choices(config: MemberConfig, remote_url: str, open_urls: list[str
         f"{config.name} needs a secret, because {read_url(remote_url).authority} is not a loopback address. "
         f"Anyone who reaches {' or '.join(open_urls)} could read and change all data, even with "
         "authentication enabled. Choose one:\n"
-        "  - Run 'tercet secret' once, and give its output to every node and client as TERCET_SECRET.\n"
+        "  - Give every node and client the cluster's secret as TERCET_SECRET. If it has none yet, run "
+        "'tercet secret' once.\n"
         "  - Require certificates on both ports, with --tls-dir (tls= in Python).\n"
         "  - If you trust every host and user that can reach these ports, pass --trusted-network "
-        "(trusted_network=True in Python)."
+        "(trusted_network=True in Python; 'trusted-network: true' in a configuration file)."
     )

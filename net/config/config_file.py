@@ -77,6 +77,8 @@ def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
     for key, value in _settings(document, ""):
         flag_name = _NESTED.get(key, key)
         flag = FLAGS.get(flag_name)
+        if key in ("secret", "secret-file"):  # with only a warning, the member would run without TLS
+            raise FlagError(f"{path} cannot set {key}: set the variable TERCET_SECRET or TERCET_SECRET_FILE")
         if flag is None or flag.name in PRINT_AND_EXIT:
             hint = "" if flag else suggestion(key)
             warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")

@@ -46,6 +46,7 @@ class LocalClient(RpcClient):
         request_timeout: See ``open_client``, which also describes ``login``.
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.
+        certificate_user: The user of a call without a token, as a client certificate would name it, or "".
         why_misread: Compares a class with the active one (``statemachine.calls.callers``). None: no check.
     """
 
@@ -59,6 +60,7 @@ class LocalClient(RpcClient):
         fail_member: Callable[[Exception], None],
         request_timeout: float,
         login: tuple[str, str] | None = None,
+        certificate_user: str = "",
         complete_advice: Callable[[str], str] | None = None,
         ping_application: Callable[[], Awaitable[None]] | None = None,
         why_misread: Callable[[type], str] | None = None,
@@ -67,6 +69,7 @@ class LocalClient(RpcClient):
         super().__init__(lambda _: LocalConnector(world, settings, self._open_local_channel), login)
         self.ping_application = ping_application
         self._complete_advice = complete_advice
+        self._certificate_user = certificate_user
         self._methods = methods
         self._has_leader = has_leader
         self._fail_member = fail_member
@@ -82,8 +85,9 @@ class LocalClient(RpcClient):
 
     def _open_local_channel(self, tasks: ShieldedTasks) -> LocalChannel:
         return LocalChannel(
-            self.world, self._methods, tasks, self._has_leader, self.complete_advice, self._fail_member
-        )
+            self.world, self._methods, tasks, self._has_leader, self.complete_advice, self._fail_member,
+            self._certificate_user,
+        )  # fmt: skip
 
 
 class LocalConnector(Connector):
@@ -128,10 +132,12 @@ class LocalChannel(GrpcChannel):
         has_leader: Callable[[], bool],
         complete_advice: Callable[[str], str],
         fail_member: Callable[[Exception], None],
+        certificate_user: str = "",
     ) -> None:
         super().__init__(world.clock)
         self.complete_advice = complete_advice
         self.fail_member = fail_member
+        self.certificate_user = certificate_user
         #: Records the unary calls.
         self.traffic = traffic_of(methods)
         self._methods = methods
@@ -192,9 +198,10 @@ def _noop_handler(_: object) -> None:
 class UnaryCall(Call):
     """A unary call, shared by the client and the handler (``net.common.call.UnaryCall``)."""
 
-    __slots__ = ("_handler", "_started", "_tasks", "deadline", "message", "metadata", "path", "scope")
-
-    client_common_name = ""  # there is no certificate; users authenticate with a token
+    __slots__ = (
+        "_handler", "_started", "_tasks", "client_common_name", "deadline", "message", "metadata", "path",
+        "scope",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -207,6 +214,7 @@ class UnaryCall(Call):
         super().__init__(channel, 0)
         self._handler = handler
         self._tasks = tasks
+        self.client_common_name = channel.certificate_user
         self.path = path
         self._started = 0.0  # the monotonic time of ``send``
         self.scope: trio.CancelScope | None = None  # of the handler's task, if it has one
@@ -283,6 +291,7 @@ class StreamingCall(Call):
         "_handler",
         "_tasks",
         "arrived",
+        "client_common_name",
         "half_closed",
         "inbox",
         "metadata",
@@ -300,6 +309,7 @@ class StreamingCall(Call):
         tasks: ShieldedTasks,
     ) -> None:
         super().__init__(channel, 0)
+        self.client_common_name = channel.certificate_user
         self.path = path
         self.metadata = metadata
         self.inbox: deque[bytes] = deque()  # requests that the handler has not read
@@ -351,10 +361,9 @@ class StreamingCall(Call):
 class LocalServerStream:
     """The handler's side of a streaming call (``net.common.call.StreamCall``)."""
 
-    client_common_name = ""
-
     def __init__(self, call: StreamingCall) -> None:
         self._call = call
+        self.client_common_name = call.client_common_name
         self.metadata = call.metadata
 
     async def receive(self) -> bytes | None:

@@ -47,7 +47,11 @@ class _OwnUserListener:
         """Return the next connection of an admitted user, and close those before it."""
         while True:
             connection = await self._listener.accept()
-            user = connection.user()
+            try:
+                user = connection.user()
+            except OSError as error:
+                self._probe.log("warn", "rejected a connection whose user is unknown", error=str(error))
+                user = None
             if user in (0, os.geteuid()):
                 return connection
             with closing(connection):

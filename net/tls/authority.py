@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import pkcs12
@@ -88,6 +89,14 @@ class Authority:
     def is_subject_of(self, certificate: x509.Certificate) -> bool:
         """Return whether a certificate has this CA's key."""
         return certificate.public_key() == self._key.public_key()
+
+    def has_issued(self, certificate: bytes) -> bool:
+        """Return whether this CA has signed a client's PEM certificate."""
+        try:
+            x509.load_pem_x509_certificate(certificate).verify_directly_issued_by(self._certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            return False
+        return True
 
     def _with_identifier(self, builder: x509.CertificateBuilder) -> x509.CertificateBuilder:
         """Name the signing key, which tells two trusted CAs of the same name apart."""

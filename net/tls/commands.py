@@ -181,7 +181,17 @@ def secret() -> None:
     click.echo(secrets.token_hex(SECRET_BYTES))
 
 
-@click.command("certs")
+def _check_exported(authority: Authority, directory: Path, users: list[str]) -> None:
+    """Name the certificates of earlier secrets. Raise ``ValueError`` for that of one of ``users``."""
+    for path in sorted(directory.glob("*.crt")):
+        if path.stem != "ca" and not authority.has_issued(path.read_bytes()):
+            message = f"{path} is from an earlier secret: pass --client {path.stem} --renew"
+            if path.stem in users:
+                raise ValueError(message)
+            click.echo(message, err=True)
+
+
+@click.command("certs", context_settings={"allow_extra_args": True})
 @click.option("--member", "members", multiple=True, metavar="NAME=HOST,...",
               help="A member with its host names and addresses; may be repeated.")  # fmt: skip
 @click.option("--client", "clients", multiple=True, metavar="USER",
@@ -211,6 +221,8 @@ def certs(
     tercet certs --member n1=10.0.0.1 --member n2=10.0.0.2 --member n3=10.0.0.3 --client root
     tercet certs --from-secret --client root
     """
+    if click.get_current_context().args:  # click's message would show a secret after --from-secret
+        raise click.UsageError("this command takes no arguments; --from-secret reads TERCET_SECRET")
     member_hosts = [_parse_member(text) for text in members]
     users = [_check_name(text) for text in clients]
     if from_secret and (member_hosts or not users):
@@ -228,8 +240,10 @@ def certs(
             _issue(authority, directory, name, hosts, days, renew=renew)
         for user in users:
             _issue(authority, directory, user, (), days, renew=renew)
-        if browser:
-            for user in users:
+        if from_secret:
+            _check_exported(authority, directory, users)
+        for user in users:
+            if browser or (renew and (directory / f"{user}.p12").exists()):
                 _export_for_browser(directory, user)
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from None

@@ -272,7 +272,7 @@ class TlsConnection:
                     raise
                 break
             except ssl.SSLError as problem:
-                if not _is_unexpected_eof(problem):
+                if not is_unexpected_eof(problem):
                     raise self._explain(problem) from None
                 if parts:
                     break
@@ -328,7 +328,7 @@ def _common_name(certificate: dict[str, Any]) -> str:
     return names[-1] if names else ""
 
 
-def _is_unexpected_eof(problem: ssl.SSLError) -> bool:
+def is_unexpected_eof(problem: ssl.SSLError) -> bool:
     """Return whether close_notify was missing. Python 3.11.2 (Debian 12) signals this only in ``reason``."""
     return isinstance(problem, ssl.SSLEOFError) or problem.reason == "UNEXPECTED_EOF_WHILE_READING"
 

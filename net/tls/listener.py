@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from ..world import Connection, Listener, World
-from .connection import TlsConnection
+from .connection import TlsConnection, is_unexpected_eof
 from .context import ServerCredentials
 from .mismatch import HANDSHAKE_RECORD, rejection_reason
 from .settings import TlsError
@@ -179,7 +179,7 @@ class _Accepted:
 
 def _in_etcds_words(problem: Exception) -> str:
     """Return the reason for rejecting a client, in etcd's wording where it is known."""
-    if isinstance(problem, ssl.SSLEOFError):
+    if isinstance(problem, ssl.SSLError) and is_unexpected_eof(problem):
         return "EOF"
     if isinstance(problem, ssl.SSLCertVerificationError):
         return f"tls: failed to verify client's certificate: x509: {problem.verify_message}"

@@ -18,7 +18,8 @@ MAY_REQUIRE_SECRET: Final = (
 )
 
 _SAME_SECRET: Final = "give both sides the same TERCET_SECRET"
-_ROTATION: Final = "give both sides the same TERCET_SECRET, and rotate it through old,new and new,old"
+_ROTATION: Final = f"{_SAME_SECRET}, or finish the previous step of its rotation everywhere"
+_OR_RENEW: Final = f"{_ROTATION}. Export a client's certificate again after a rotation"
 _OR_NEITHER: Final = f"{_SAME_SECRET}, or unset it here (secret=False in Python)"
 _OR_EXPORT: Final = f"{_SAME_SECRET}, or export a certificate with 'tercet certs --from-secret'"
 #: OpenSSL's reasons for bytes that are no TLS record.
@@ -42,11 +43,13 @@ def dial_error(problem: OSError) -> OSError:
     if isinstance(problem, ssl.SSLCertVerificationError):
         return SecretMismatch(f"it has another secret, or certificates instead of one: {_ROTATION}")
     if _reason(problem) in _NOT_TLS:
-        return SecretMismatch(f"it has no secret: {_OR_NEITHER}")
+        return SecretMismatch(f"it has no secret, but this side has one: {_OR_NEITHER}")
     # A peer port without TLS only closes the connection. So does a member that is just stopping.
     is_closed = isinstance(problem, ssl.SSLEOFError | ConnectionResetError)
     if is_closed or _reason(problem) == "UNEXPECTED_EOF_WHILE_READING":
-        return SecretMismatch(f"it closed the TLS handshake, so it may have no secret: {_OR_NEITHER}")
+        return SecretMismatch(
+            f"it closed the TLS handshake, so it is stopping, or has no secret: {_OR_NEITHER}"
+        )
     return read_error(problem)
 
 
@@ -64,9 +67,9 @@ def rejection_reason(problem: Exception, *, is_plaintext: bool) -> str:
     if isinstance(problem, ssl.SSLCertVerificationError):
         if problem.verify_code == _EXPIRED:
             return "its exported certificate has expired: run 'tercet certs --from-secret' with --renew"
-        return f"it has another secret than this member, or a certificate that is not valid here: {_ROTATION}"
+        return f"it has another secret than this member, or a certificate that is not valid here: {_OR_RENEW}"
     if _reason(problem) in _DISTRUST:
-        return f"it has another secret than this member, or trusts another CA: {_ROTATION}"
+        return f"it has another secret than this member, or trusts another CA: {_OR_RENEW}"
     return ""
 
 

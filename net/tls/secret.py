@@ -36,6 +36,7 @@ MEMBER_NAME: Final = "member.tercet.invalid"
 AUTHORITY_NAME: Final = "tercet secret"
 
 _FILE_BYTES_MAX: Final = 4096
+_NAME_BYTES_MAX: Final = 64  # of a common name
 _KEY_LABEL: Final = b"tercet 1 ca"  # with another label, builds could not connect to each other
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _VALID_FROM: Final = 0  # a host without a battery starts in 1970
@@ -67,6 +68,8 @@ class Secret:
 
     def client_tls(self, user: str = "root") -> ClientTls:
         """Return the settings of a client whose certificate names ``user``; "": it names nobody."""
+        if len(user.encode()) > _NAME_BYTES_MAX:
+            raise TlsError(f"the user {user!r} needs a password: a certificate holds {_NAME_BYTES_MAX} bytes")
         return ClientTls(
             _ROOTS, _CERTIFICATE, _KEY, MEMBER_NAME, files=self._files(user, hosts=()), from_secret=True
         )
@@ -103,6 +106,12 @@ class Secret:
         return MemoryFiles(tuple(files.items()))
 
 
+def certificate_user(user: str, password: str) -> str:
+    """Return as whom a holder of the secret acts without a token, given its arguments; "": as nobody."""
+    # If authentication is enabled after a client has tried to log in, that client must not become root.
+    return "" if password else user or "root"
+
+
 def _scalar(key: bytes) -> int:
     """Return the CA's private key. The 512 bits make the bias of the reduction negligible."""
     return int.from_bytes(hmac.digest(key, _KEY_LABEL, "sha512")) % (_P256_ORDER - 1) + 1
@@ -135,18 +144,21 @@ def _read(path: str) -> Secret:
     if not path:
         raise TlsError(f"{SECRET_FILE} is empty: set it to the path of the secret, or unset it")
     source = f"the file {path} ({SECRET_FILE})"
+    # Errors are raised outside the ``except`` block, because their context would hold the path or the bytes.
     try:
         with open(path, encoding="utf-8-sig") as file:
             text = file.read(_FILE_BYTES_MAX + 1)
     except UnicodeDecodeError:
-        raise TlsError(f"{source} is not UTF-8 text: save it in that encoding") from None
+        error = f"{source} is not UTF-8 text: save it in that encoding"
     except OSError as problem:
+        error = f"cannot read {source}: {problem.strerror}"
         if _RESEMBLES_SECRET.fullmatch(path):
-            raise TlsError(f"{SECRET_FILE} must be a path; for the secret itself, set {SECRET}") from None
-        raise TlsError(f"cannot read {source}: {problem.strerror}") from None
-    if len(text) > _FILE_BYTES_MAX:
-        raise TlsError(f"{source} is longer than {_FILE_BYTES_MAX} bytes. {_REMEDY}")
-    return _parse(text, source)
+            error = f"{SECRET_FILE} must be a path; for the secret itself, set {SECRET}"
+    else:
+        if len(text) <= _FILE_BYTES_MAX:
+            return _parse(text, source)
+        error = f"{source} is longer than {_FILE_BYTES_MAX} bytes. {_REMEDY}"
+    raise TlsError(error)
 
 
 def _parse(text: str, source: str) -> Secret:
@@ -162,11 +174,13 @@ def _parse(text: str, source: str) -> Secret:
         if word.startswith(("'", '"')):
             raise TlsError(f"{needs}, but starts with a quotation mark: remove the quotes")
         if "/" in word and source == SECRET:
-            raise TlsError(f"{needs}, but has a slash. For a path, set {SECRET_FILE}. {_REMEDY}")
+            raise TlsError(f"{needs}, but has a slash. For a path, set {SECRET_FILE}")
+        if word == "export" or word.startswith(f"{SECRET}="):
+            raise TlsError(f"{source} must have only the secret, but assigns it to a variable")
         if not _HEXADECIMAL.fullmatch(word):
             raise TlsError(f"{needs}, but has other characters. {_REMEDY}")
         if len(word) != 2 * SECRET_BYTES:
-            raise TlsError(f"{needs}, but has {len(word)}. {_REMEDY}")
+            raise TlsError(f"{needs}, but has {len(word)}: copy the whole output of 'tercet secret'")
     if len(words) > SECRETS_MAX:
         raise TlsError(f"{source} lists {len(words)} secrets, but at most {SECRETS_MAX} are allowed")
     return Secret(tuple(dict.fromkeys(map(bytes.fromhex, words))))

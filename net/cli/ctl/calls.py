@@ -41,7 +41,8 @@ ResponseT = TypeVar("ResponseT")
 NOWHERE: Final = "http://127.0.0.1:0"
 #: The next step after a dial error, by a part of its text. The first match applies.
 _ADVICE: Final = {
-    "tercet_secret": "",  # the error has its own
+    "same tercet_secret": "",  # the error has its own
+    "may still be starting": "check that this is a client port; 'tercet top' shows why a node waits",
     "certificate required": "the member requires a client certificate: pass --cert and --key",
     "alert handshake failure": "the member may require a client certificate: pass --cert and --key",
     "alert unknown ca": "the member does not trust the CA of the client certificate: pass another --cert",

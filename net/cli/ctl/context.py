@@ -128,12 +128,16 @@ class Context:
         _ = self.printer  # raises for an unknown format
         # An endpoint from secure DNS discovery must have a certificate for the domain.
         server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
-        tls = self._tls(flag_prefix="", server_name=server_name, logs_in=bool(login or token))
+        # A script passes "app:$PASSWORD" with an empty variable. That is no login, but it must not be root.
+        logs_in = bool(token or self.text("user") or self.text("password"))
+        tls = self._tls(flag_prefix="", server_name=server_name, logs_in=logs_in)
         return self._make_settings(endpoints, tls, login)._replace(token=token)
 
     def destination(self, endpoint: str) -> Settings:
         """Return the connection settings for the destination cluster of ``make-mirror``."""
-        tls = self._tls(flag_prefix="dest-", logs_in=bool(self.text("dest-user")))
+        tls = self._tls(
+            flag_prefix="dest-", logs_in=bool(self.text("dest-user") or self.text("dest-password"))
+        )
         login = self._login(self.text("dest-user"), self.text("dest-password"), "Destination Password: ")
         return self._make_settings((endpoint,), tls, login)
 

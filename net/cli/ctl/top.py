@@ -437,7 +437,8 @@ def top(
 ) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     try:
-        tls = ClientTls(cacert, cert, key) if cacert or cert else secret_tls(os.environ, logs_in=bool(user))
+        logs_in = bool(user or password)
+        tls = ClientTls(cacert, cert, key) if cacert or cert else secret_tls(os.environ, logs_in=logs_in)
     except Failure as failure:
         raise click.ClickException(failure.text) from None
     console = Console()

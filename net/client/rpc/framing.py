@@ -147,6 +147,8 @@ class ClientFraming:
             start = position + FRAME_BYTES
             size = size_high << 8 | size_low
             if size > FRAME_BYTES_MAX:
+                if data.startswith(b"HTTP/1.1 403", position):  # see ``net.real.own_user``
+                    raise FramingError("the server responded with HTTP/1, and forbids this user access")
                 if data.startswith(b"HTTP/1", position):  # a node that waits for its peers serves only probes
                     raise FramingError("the server responded with HTTP/1; it may still be starting")
                 raise FramingError(f"frame of {size} bytes exceeds the limit of {FRAME_BYTES_MAX}")

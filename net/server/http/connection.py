@@ -263,7 +263,11 @@ class _HttpConnection:
         config = self._router.config
         host = request.headers.get("host", "")
         if config.reject_cross_origin and not allowed_origin(config.cors, self._origin, host):
-            raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
+            # Any site can send the origin "null", from a sandboxed frame.
+            advice = (
+                "serve the page over HTTP" if self._origin == "null" else f"add {self._origin!r} to --cors"
+            )
+            raise plain_error(403, f"cross-origin request rejected: {advice}")
         is_client_port = self._router.gateway is not None
         is_private_port = config.serves_only_own_user and not self._is_metrics_port
         if not (is_client_port or is_private_port or config.checks_host_on_all_ports):

@@ -114,6 +114,20 @@ def test_secret_encrypts_every_port_but_that_for_metrics():
     assert SECRET not in repr(config) and "PRIVATE KEY" not in repr(config)
 
 
+def test_secret_in_a_configuration_file_is_rejected_without_being_quoted(tmp_path):
+    (tmp_path / "member.yml").write_text(f"secret: {SECRET}")
+    with pytest.raises(ValueError, match="cannot set secret: set the variable TERCET_SECRET") as raised:
+        parse(["--config-file=member.yml"], {})
+    assert SECRET not in str(raised.value)
+
+
+def test_advice_to_open_a_client_port_keeps_the_node_closed():
+    flags = f"--peers=n1=10.0.0.1:7101 {PEER_CERTIFICATES}"
+    advice = guarded(flags).complete_advice("run tercetctl alarm disarm")
+    assert 'listen_client_urls="https://HOST:2379", cert_file, key_file and trusted_ca_file' in advice
+    guarded(f"{flags} --listen-client-urls=https://10.0.0.1:2379 {CLIENT_CERTIFICATES}")
+
+
 def test_v2_proxy_ignores_the_secret():
     assert parse(["--proxy=on"], {"TERCET_SECRET": SECRET}).config.client_tls.empty
 
@@ -179,6 +193,8 @@ async def test_other_user_reaches_only_the_metrics_unless_the_network_is_trusted
         for url in (client, peer):
             assert "etcdserver" in await curl(f"{url}/version")
             assert ("etcdserver" in await curl(f"{url}/version", user=NOBODY)) == trusted
+        assert "etcdserver" in await curl("--interface", "lo", f"{client}/version")
+        assert "--cors" not in await curl("--header", "Origin: null", f"{client}/version")
         assert "etcd_server_has_leader" in await curl(f"{metrics}/metrics", user=NOBODY)
     assert (f"rejected a connection of another user uid={NOBODY}" in caplog.text) != trusted
     assert ("TERCET_SECRET" in caplog.text) != trusted
@@ -255,12 +271,13 @@ async def test_loopback_stays_open_with_a_warning_where_the_kernel_cannot_tell(m
     assert "every user of this host can use this port" in caplog.text
 
 
-async def test_shortage_of_descriptors_opens_no_port(monkeypatch):
+async def test_shortage_of_descriptors_opens_no_port(monkeypatch, caplog):
     member, client, *_ = local_node()
     async with member:
         monkeypatch.setattr(portable, "tcp_socket_user", failing_with(errno.EMFILE))
         with pytest.raises(ConnectionError):
             await trio.to_thread.run_sync(status, client, "/version", {})
+    assert "rejected a connection whose user is unknown" in caplog.text
     with pytest.raises(tercet.MemberStopped, match="Too many open files"):
         async with local_node()[0]:
             pass

@@ -25,7 +25,7 @@ from tercet.net.tls.directory import client_tls
 from tercet.net.tls.secret import find_secret
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings
 
-from tests.support.e2e.processes import TIMEOUT, free_ports
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, free_ports
 
 OLD = "3f9c1b7e5a0d4c2e8b6f1a9d7c3e5b0a2d4f6e8c1b3a5d7f9e0c2b4a6d8f1e3c"
 NEW = "a17d40c9e2b85f63019ec7a4d2b6f8531c0e9a7b4d2f6185e3c9a0b7d5f2e461"
@@ -101,6 +101,7 @@ def test_argument_replaces_the_environment():
         ({"TERCET_SECRET": f"{OLD},{NEW[1:]}"}, "entry 2 of TERCET_SECRET"),
         ({"TERCET_SECRET": f'"{OLD}"'}, "remove the quotes"),
         ({"TERCET_SECRET": "/run/hunter2"}, "For a path, set TERCET_SECRET_FILE"),
+        ({"TERCET_SECRET": f"TERCET_SECRET={OLD}"}, "must have only the secret"),
         ({"TERCET_SECRET": ",".join([OLD] * 9)}, "lists 9 secrets"),
         ({"TERCET_SECRET": OLD, "TERCET_SECRET_FILE": "empty"}, "both TERCET_SECRET and TERCET_SECRET_FILE"),
         ({"TERCET_SECRET_FILE": ""}, "TERCET_SECRET_FILE is empty"),
@@ -117,6 +118,7 @@ def test_invalid_secret_is_rejected_without_being_quoted(environment, cause):
     with pytest.raises(TlsError, match=cause) as raised:
         find_secret(environment)
     assert not any(part in str(raised.value) for part in (OLD[8:24], NEW[8:24], "hunter2"))
+    assert raised.value.__context__ is None
 
 
 @pytest.mark.parametrize("value", [True, OLD.encode(), Path("secret")])
@@ -239,6 +241,42 @@ async def test_holder_is_root_unless_it_names_a_user(monkeypatch):
                 await reader.get("key")
 
 
+async def test_embedded_client_has_the_identity_that_connect_would_give_it(monkeypatch):
+    async def call(db, method, request):
+        await db._rpc.call(f"/etcdserverpb.Auth/{method}", request, bytes)
+
+    monkeypatch.setenv("TERCET_SECRET", OLD)
+    async with node(bcrypt_cost=4) as (db, client, _):
+        for name in ("root", "reader"):
+            await call(db, "UserAdd", rpc.AuthUserAddRequest(name=name, password="p"))
+        await call(db, "UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await call(db, "AuthEnable", rpc.AuthEnableRequest())
+        async with db.watch("key") as events, db.lock("lock") as held:  # streams too
+            await db.put("key", "root", held=held)
+            assert (await anext(events)).value == "root"
+        # A login that lacks a part is nobody's.
+        async with tercet.connect(client, password="p", timeout=TIMEOUT) as nobody:
+            with pytest.raises(tercet.Rejected, match="user name is empty"):
+                await nobody.get("key")
+        for flag in ("--user=reader:", "--user=:p", "--password=p"):
+            command = [*CTL, *CTL_TIMEOUT_FLAGS, f"--endpoints={client}", flag, "del", "key"]
+            done = await trio.run_process(command, capture_stderr=True, check=False)
+            assert b"user name is empty" in done.stderr
+    for options in ({"user": "reader"}, {"user": "reader", "password": "p"}):
+        async with node(**options) as (db, _, _):
+            with pytest.raises(tercet.Rejected, match="permission denied"):
+                await db.get("key")
+    async with node(secret=False) as (db, _, _):
+        with pytest.raises(tercet.Rejected, match="user name is empty"):
+            await db.get("key")
+
+
+def test_name_that_no_certificate_holds_needs_a_password():
+    with pytest.raises(ValueError, match="needs a password"):
+        tercet.connect(secret=OLD, user="u" * 65)
+    tercet.connect(secret=OLD, user="u" * 65, password="p")
+
+
 # Mismatches.
 
 
@@ -306,6 +344,17 @@ def test_export_follows_a_rotation(monkeypatch):
         client_tls(client_world("test"), "certs", "root")  # verifies the chain
 
 
+def test_export_names_what_a_rotation_ends_and_renews_the_browsers_file(monkeypatch):
+    monkeypatch.setenv("TERCET_SECRET", OLD)
+    export("--client app --client ops --browser")
+    for_browser = Path("certs/app.p12").read_bytes()
+    monkeypatch.setenv("TERCET_SECRET", f"{NEW},{OLD}")
+    renewed = export("--client app --renew")
+    assert renewed.exit_code == 0 and "ops.crt is from an earlier secret" in renewed.output
+    assert Path("certs/app.p12").read_bytes() != for_browser
+    assert export("--client ops").exit_code == 1
+
+
 @pytest.mark.parametrize("other", ["with its key", "without its key", "another secret", "a bundle", "text"])
 def test_export_never_replaces_another_ca(other, monkeypatch):
     ca = Path("certs/ca.crt")
@@ -331,6 +380,8 @@ def test_export_needs_a_secret_and_issues_no_member(monkeypatch):
     assert "needs the cluster's secret in TERCET_SECRET" in export().output
     monkeypatch.setenv("TERCET_SECRET", OLD)
     assert "no --member" in export("--member n1=10.0.0.1 --client root").output
+    misread = export(f"{OLD} --client root")
+    assert misread.exit_code == 2 and OLD not in misread.output
     assert not Path("certs").exists()
 
 
