@@ -8,13 +8,13 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     etcd
     backend_schema
     machine
-    state_hash  repair
+    state_hash  repair  stored_identity
     auth  apply_version  lifecycle  alarms  machine_rows  versions  v2  force_new_cluster
     lease  members  incarnation_rule
     command
     mvcc
     wire  wal  trace
-    raft  rpc_errors  data_format
+    raft  rpc_errors  data_format  data_paths
     assignment  errors  group  incarnation  row_key  suggest
 """
 

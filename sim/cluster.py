@@ -550,7 +550,7 @@ class SimMember:
         self.state = recovered.state
         self._task_status = task_status
         self._foreign_changes = disk.foreign_changes
-        self._is_unsynced_copy = disk.has_foreign_writes(f"{data_dir}/member")
+        self._is_unsynced_copy = disk.has_foreign_writes(self.config.paths.member)
         self.process.check()
         self._cluster.registered[self.name] = self
         for callback in self._cluster.on_registered:

@@ -10,28 +10,28 @@ By default, an embedded member also compacts by size (``run_near_quota``), becau
 revisions bounds the bytes of the history.
 
 Unlike in etcd, a restart does not reset these timers: every member stores its samples in the file
-``member/revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the
+``revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the
 time for which the member has run, on the monotonic clock, so a wrong wall clock cannot shorten the retention.
 """
 
 from __future__ import annotations
 
-import posixpath
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from struct import Struct as Layout
 from typing import Final, NamedTuple
-from zlib import crc32
 
 from tercet.core import rpc_errors
+from tercet.core.errors import Corruption
 from tercet.core.machine import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.replica.replica import Replica
 
 from ..common.wakeup import Waker
+from ..directory.data_directory import DataDirectory
+from ..directory.side_files import REVISION_SAMPLES
 from ..world import World
 
 _REVISION_INTERVAL_SECONDS: Final = 300.0
@@ -41,8 +41,6 @@ _SAMPLES_PER_INTERVAL: Final = 10
 _GROWTH_DIVISOR: Final = 16
 #: The shortest interval between two writes of the samples.
 _SAVE_INTERVAL_SECONDS: Final = 0.5
-_CHECKSUM: Final = Layout(">I")  # of the rest of the file
-_STORED_SAMPLE: Final = Layout(">dq")  # the age in seconds, and the revision
 
 
 class Compactor:
@@ -58,7 +56,7 @@ class Compactor:
     def __init__(self, world: World, replica: Replica, data_dir: str, mode: str, retention: float) -> None:
         self._world = world
         self._replica = replica
-        self._path = posixpath.join(data_dir, "member", "revision-samples")
+        self._directory = DataDirectory(world, data_dir)
         self._mode = mode
         self._retention = retention
         self._size_changed = Waker()
@@ -104,7 +102,7 @@ class Compactor:
     async def _by_revision(self) -> None:
         """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
         samples = _Samples(
-            self._world, self._replica, self._path, step=_REVISION_INTERVAL_SECONDS, period=0.0
+            self._world, self._replica, self._directory, step=_REVISION_INTERVAL_SECONDS, period=0.0
         )
         await samples.load()
         compacted_revision = 0
@@ -125,7 +123,7 @@ class Compactor:
         clock = self._world.clock
         interval = min(self._retention, _INTERVAL_MAX)
         step = interval / _SAMPLES_PER_INTERVAL
-        samples = _Samples(self._world, self._replica, self._path, step=step, period=self._retention)
+        samples = _Samples(self._world, self._replica, self._directory, step=step, period=self._retention)
         await samples.load()
         next_compaction_at = -inf
         compacted_revision = 0
@@ -172,10 +170,12 @@ class _Samples:
         period: The age in seconds at which a sample expires. Only the newest expired sample is kept.
     """
 
-    def __init__(self, world: World, replica: Replica, path: str, *, step: float, period: float) -> None:
+    def __init__(
+        self, world: World, replica: Replica, directory: DataDirectory, *, step: float, period: float
+    ) -> None:
         self._world = world
         self._replica = replica
-        self._path = path
+        self._directory = directory
         self._step_seconds = step
         self._period_seconds = period
         self._samples: deque[_Sample] = deque()  # oldest first; not empty after ``load``
@@ -185,10 +185,10 @@ class _Samples:
     async def load(self) -> None:
         """Read the samples of earlier processes, or take the first one."""
         try:
-            stored = await self._world.disk.offload(self._read)
-        except (OSError, ValueError) as error:
+            stored = await self._world.disk.offload(partial(self._directory.read, REVISION_SAMPLES))
+        except (OSError, Corruption) as error:
             self._world.probe.log("warn", "failed to read the timer of auto compaction", error=str(error))
-            stored = []
+            stored = ()
         now = self._world.clock.monotonic()
         current = self._replica.machine.revision
         # After --force-new-cluster, a stored revision may have been discarded, and would be assigned again.
@@ -232,23 +232,8 @@ class _Samples:
     async def _save(self, now: float) -> None:
         """Replace the file with the ages of the samples as of ``now``. A disk error is only logged."""
         self._saved_at = now
-        body = b"".join(_STORED_SAMPLE.pack(now - time, revision) for time, revision in self._samples)
-        checksum = _CHECKSUM.pack(crc32(body))
-        disk = self._world.disk
+        ages = tuple((now - time, revision) for time, revision in self._samples)
         try:
-            await disk.offload(partial(disk.write_atomic, self._path, checksum + body))
+            await self._world.disk.offload(partial(self._directory.write, REVISION_SAMPLES, ages))
         except OSError as error:
             self._world.probe.log("warn", "failed to store the timer of auto compaction", error=str(error))
-
-    def _read(self) -> list[tuple[float, int]]:
-        """Return the stored ages in seconds, each with its revision. Raises ``ValueError`` if damaged."""
-        disk = self._world.disk
-        if not disk.exists(self._path):
-            return []
-        data = disk.read(self._path)
-        body = data[_CHECKSUM.size :]
-        has_valid_checksum = data[: _CHECKSUM.size] == _CHECKSUM.pack(crc32(body))
-        has_partial_sample = len(body) % _STORED_SAMPLE.size != 0
-        if not has_valid_checksum or has_partial_sample:
-            raise ValueError(f"{self._path} does not match its checksum")
-        return list(_STORED_SAMPLE.iter_unpack(body))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 from contextlib import ExitStack
 from typing import Final
 
@@ -24,14 +23,14 @@ async def wait_for_directory(world: World, config: MemberConfig, resources: Exit
         StorageFailed: The lock cannot be created.
     """
     disk = world.disk
-    wal_lock = posixpath.join(config.wal_directory, "lock")
+    wal_lock = config.paths.wal_lock
     has_waited = False
     while True:
         try:
             if not disk.exists(config.data_dir):
                 disk.make_dirs(config.data_dir)
             with ExitStack() as attempt:
-                attempt.callback(disk.lock(posixpath.join(config.data_dir, "lock")).release)
+                attempt.callback(disk.lock(config.paths.process_lock).release)
                 if disk.exists(wal_lock):  # a standalone member or a tool takes only this one
                     disk.lock(wal_lock).release()
                 resources.push(attempt.pop_all())

@@ -19,7 +19,6 @@ leader.
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Iterable
 from typing import Final
 
@@ -30,14 +29,12 @@ from tercet.core.errors import Rejected
 from tercet.core.incarnation import NO_INCARNATION
 from tercet.core.lifecycle import NodeReport
 from tercet.core.members import MemberView, bootstrap_entries
-from tercet.core.wal import HEADER_BYTES, Identity
-from tercet.core.wal.format import decode_header
+from tercet.core.wal import Identity
 from tercet.core.wire.peer import HTTP_PEER, HttpPeer, PeerProtocolError
 
 from ..common.safeguards import Safeguard
 from ..config.member_config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..connections.dial import Dialer
-from ..startup.identity_file import read_identity
 from ..startup.recovery import BootstrapResult
 from ..startup.url_compare import resolve_urls, same_urls
 from ..tls.context import peer_client_tls
@@ -71,7 +68,7 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
         Corruption: The WAL cannot be read.
         ValueError: The flags are inconsistent.
     """
-    identity = identity_on_disk(world, config.wal_directory)
+    identity = config.directory(world).log_identity()
     if identity is not None and config.peers:
         return BootstrapResult(identity)
     new_cluster = _plan_new_cluster(config)
@@ -128,24 +125,9 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
         )
 
 
-def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
-    """Return the identity in the WAL header, or None if there is no WAL."""
-    disk = world.disk
-    if not disk.exists(wal_dir):
-        return None
-    names = [name for name in disk.list(wal_dir) if name.endswith(".wal")]
-    if not names:
-        return None
-    file = disk.open(posixpath.join(wal_dir, names[-1]))
-    try:
-        return decode_header(names[-1], file.read_at(0, HEADER_BYTES)).identity
-    finally:
-        file.close()
-
-
 def _check_token(world: World, config: MemberConfig) -> None:
     """Reject an explicit token that differs from the stored one. The default token is not checked."""
-    stored = read_identity(world.disk, config.data_dir).token
+    stored = config.directory(world).identity().token
     token = config.initial_cluster_token
     if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or stored is None:
         return

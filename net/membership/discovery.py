@@ -12,7 +12,6 @@ from dataclasses import replace
 from ..client.rpc import open_client
 from ..client.rpc.connection import KeepaliveParams
 from ..config.member_config import MemberConfig, member_id
-from ..startup.recovery import has_log
 from ..world import World
 from .discovery_base import DiscoveryBackend, DiscoveryState
 from .discovery_srv import DiscoveryFailed
@@ -36,7 +35,7 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
         ClusterFull: All members have already registered.
         DiscoveryFailed: The token does not exist or its size is not a number.
     """
-    if not (config.discovery or config.discovery_endpoints) or has_log(world, config.wal_directory):
+    if not (config.discovery or config.discovery_endpoints) or config.directory(world).has_log():
         return config
     if config.discovery:
         service = V2Discovery(world, config.discovery, config.discovery_proxy)

@@ -14,7 +14,6 @@ from tercet.core.errors import Rejected
 
 from ..common.address import read_url
 from ..config.member_config import MemberConfig
-from ..startup.recovery import has_log
 from ..world import World
 
 _SERVICES: Final = (("https", "etcd-server-ssl"), ("http", "etcd-server"))
@@ -32,7 +31,7 @@ async def discover(world: World, config: MemberConfig) -> MemberConfig:
     Raises:
         DiscoveryFailed: There are no SRV records, or none matches this member.
     """
-    if not config.discovery_srv or has_log(world, config.wal_directory):
+    if not config.discovery_srv or config.directory(world).has_log():
         return config
     members = await members_by_dns(world, config)
     if config.name not in members:

@@ -20,11 +20,11 @@ from __future__ import annotations
 
 from tercet.core.errors import InconsistentData, Rejected
 from tercet.core.members import MemberView
+from tercet.core.stored_identity import Cause, Exclusion
 
 from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig
-from ..startup.identity_file import Cause, Exclusion, read_identity, update_identity
-from ..startup.recovery import has_log
+from ..directory.data_directory import DataDirectory
 from ..world import World
 from .bootstrap import AlreadyStarted
 
@@ -41,7 +41,7 @@ class MemberRemoved(Rejected):
 def record_exclusion(world: World, data_dir: str, exclusion: Exclusion) -> None:
     """Store a diagnosis durably. This blocks. A disk error is logged, so that it hides no other error."""
     try:
-        update_identity(world.disk, data_dir, exclusion=exclusion)
+        DataDirectory(world, data_dir).update_identity(exclusion=exclusion)
     except OSError as error:
         message = "failed to record that this member must not start again; disable its automatic restart"
         world.probe.log("error", message, data_dir=data_dir, error=str(error))
@@ -54,10 +54,10 @@ def record_move(world: World, data_dir: str, moved: MemberView) -> None:
 
 
 def stored_move(world: World, config: MemberConfig, member_id: int) -> Exclusion | None:
-    """Return what ``record_move`` has stored, if it applies to this start. Raises as ``read_identity``."""
+    """Return what ``record_move`` has stored, if it applies to this start. Raises as a read does."""
     if not config.peers or not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
         return None
-    exclusion = read_identity(world.disk, config.data_dir).exclusion
+    exclusion = config.directory(world).identity().exclusion
     return exclusion if exclusion and exclusion.moved and exclusion.member_id == member_id else None
 
 
@@ -70,7 +70,7 @@ def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> No
     """
     if not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
         return
-    exclusion = read_identity(world.disk, config.data_dir).exclusion
+    exclusion = config.directory(world).identity().exclusion
     if exclusion is None or exclusion.member_id != member_id:
         return
     match exclusion.cause:
@@ -78,7 +78,7 @@ def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> No
             raise InconsistentData(f"{exclusion.message}; an earlier start has recorded this")
         case Cause.MISSING_DATA:
             # The WAL is back if its volume was only not mounted, or if --wal-dir was wrong.
-            if not has_log(world, config.wal_directory):
+            if not config.directory(world).has_log():
                 raise AlreadyStarted(member_id, exclusion.members)
         case Cause.REMOVED:
             raise removed_error(config)

@@ -28,8 +28,6 @@ from ..connections.dial import Dialer
 from ..connections.listeners import Listeners
 from ..peers.server import serve_before_start
 from ..replica.replica import Replica
-from ..startup.identity_file import read_identity, update_identity
-from ..startup.recovery import has_log
 from ..tls.context import peer_client_tls
 from ..world import World
 from .bootstrap import BootstrapError
@@ -46,20 +44,20 @@ async def force_once(world: World, config: MemberConfig, listeners: Listeners) -
     reason = ""
     try:
         with ExitStack() as resources:
-            if not has_log(world, config.wal_directory):
+            if not config.directory(world).has_log():
                 raise RecoveryRejected("this member is new")
             await _force(world, config, listeners, resources)
     except RecoveryRejected as error:
         reason = str(error)
         message = "--force-new-cluster has no effect; remove it from the settings"
         world.probe.log("warn", message, reason=reason)
-    update_identity(world.disk, config.data_dir, has_used_force_flag=True)
+    config.directory(world).update_identity(has_used_force_flag=True)
     return reason
 
 
 async def _force(world: World, config: MemberConfig, listeners: Listeners, resources: ExitStack) -> None:
     """Query the other members, then remove them. Raises ``RecoveryRejected`` if the flag has no effect."""
-    was_used = read_identity(world.disk, config.data_dir).has_used_force_flag
+    was_used = config.directory(world).identity().has_used_force_flag
     if was_used and Safeguard.FORCE_ONCE.is_enabled(world.environment):
         raise RecoveryRejected(
             "it was already set at the previous start, or the data was restored from a snapshot "
@@ -107,7 +105,7 @@ def _check_moved_survivor(world: World, config: MemberConfig, survey: Survey) ->
         survey.check_is_newest()
     except RecoveryRejected as error:
         # Otherwise a repeated start would force once the operator stops the newest survivor to recover it.
-        update_identity(world.disk, config.data_dir, has_used_force_flag=True)
+        config.directory(world).update_identity(has_used_force_flag=True)
         raise BootstrapError(
             f"remove --force-new-cluster: {error}. To continue from this data and lose the newer writes, "
             f"start once with {Safeguard.FORCE_ONCE.override},{Safeguard.FORCE_PEER_CHECK}"

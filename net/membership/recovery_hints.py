@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from tercet.core.backend_schema import load_members
 from tercet.core.data_format import UnsupportedFormat
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption, InconsistentData
 from tercet.core.members import MemberView
 from tercet.core.mvcc.incremental import finish
@@ -117,12 +118,12 @@ def recovery_steps(
 
 def _corruption_steps(disk: Disk, config: MemberConfig, launch: _Launch) -> str:
     """Return the steps for corrupt data: replace the member if another voter has the data, or restore it."""
-    summary = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
+    summary = _inspect_backend(disk, config.paths.backend)
     members = summary.members if summary is not None else ()
     local = next((member for member in members if member.name == config.name), None)
     other_members = [member for member in members if member is not local]
     if config.peers and (_voters(other_members) if members else len(config.peers) > 1):
-        paths = filter(None, (posixpath.join(config.data_dir, "member"), config.wal_dir))
+        paths = filter(None, (config.paths.member, config.wal_dir))
         moves = "".join(f"  {_move_aside(disk, path)}\n" for path in paths)
         steps = f"Move the data aside and start again, which replaces the member:\n{moves}"
         voter_names = [member.name for member in _voters(members)] if members else list(config.peers)
@@ -209,18 +210,18 @@ def _restore_steps(
     disk: Disk, config: MemberConfig, summary: _BackendSummary | None, command: Command, start_command: str
 ) -> str:
     """Return the steps to restore a single-member cluster from its database or a snapshot."""
-    member_dir = posixpath.join(config.data_dir, "member")
+    member_dir = config.paths.member
     restored_dir = _unused_path(disk, posixpath.join(config.data_dir, "restored"))
     name = config.name
     urls = config.own_peer_urls
-    source = "SNAPSHOT" if summary is None else posixpath.join(member_dir, "backend")
+    source = "SNAPSHOT" if summary is None else config.paths.backend
     restore_args = [
         "snapshot", "restore", source, "--data-dir", restored_dir, "--name", name,
         "--initial-cluster", ",".join(f"{name}={url}" for url in urls),
         "--initial-advertise-peer-urls", ",".join(urls),
         "--initial-cluster-token", config.initial_cluster_token,
     ]  # fmt: skip
-    moves = [_move_aside(disk, member_dir), _move(f"{restored_dir}/member", member_dir)]
+    moves = [_move_aside(disk, member_dir), _move(DataPaths(restored_dir).member, member_dir)]
     if config.wal_dir:
         restored_wal_dir = _unused_path(disk, f"{config.wal_dir}.restored")
         restore_args += ["--wal-dir", restored_wal_dir]
@@ -262,7 +263,7 @@ def _replace_commands(
     if local.is_learner:
         add_flags.append("--learner")
     steps.append(launch.command(*ctl, "member", "add", config.name, *add_flags))
-    for path in (posixpath.join(config.data_dir, "member"), config.wal_dir):
+    for path in (config.paths.member, config.wal_dir):
         if path and disk.exists(path):
             steps.append(_move_aside(disk, path))
     steps.append(start_command)

@@ -134,7 +134,7 @@ def _user_code_runner(config: MemberConfig, directory: Path, *, owns_process: bo
     """Return the runner of state machine calls. A relative data directory is resolved in ``directory``."""
     blocked_seconds_max = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
     watchdog = Watchdog(blocked_seconds_max, exits=owns_process)
-    return ThreadedUserCode(directory / config.data_dir / "member", watchdog)
+    return ThreadedUserCode(directory / config.paths.member, watchdog)
 
 
 def _with_spans(world: World, config: MemberConfig, *, owns_process: bool) -> World:

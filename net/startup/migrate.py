@@ -34,15 +34,13 @@ from tercet.core.raft.types import Entry
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
+from ..directory.data_directory import DataDirectory
 from ..statemachine.admin.backup_rows import machine_rows_of
-from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World
-from .placeholder import has_etcd_database, write_placeholder
 from .restore import write_backend
 
 _HEAD_BYTES: Final = 16
-_LOCK: Final = "lock"  # lock file of the Tercet WAL
 
 
 async def adopt_etcd_directory(
@@ -51,7 +49,7 @@ async def adopt_etcd_directory(
     """Migrate the etcd data in ``data_dir``. Do nothing if there is none.
 
     Args:
-        wal_dir: The WAL directory, both etcd's and the new one: inside the data directory, or ``--wal-dir``.
+        wal_dir: The WAL directory, both etcd's and the new one: ``--wal-dir``, or "" for the default.
         force_new_cluster: The member will force a new cluster, so the log may end before the database
             (``etcdctl backup --with-v3`` omits entries).
 
@@ -61,22 +59,22 @@ async def adopt_etcd_directory(
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """
-    member_dir = posixpath.join(data_dir, "member")
-    database = posixpath.join(member_dir, "snap", "db")
+    directory = DataDirectory(world, data_dir, wal_dir)
+    database = directory.etcd_database
     disk = world.disk
-    if not has_etcd_database(disk, data_dir):
+    if not directory.has_etcd_database():
         return
-    segments = _etcd_segments(world, wal_dir)
-    if disk.exists(posixpath.join(member_dir, "backend")):
+    segments = _etcd_segments(world, directory)
+    if directory.has_backend():
         # An earlier start has crashed before its last step, or an operator has moved etcd's segments back
         # for a rollback. In that case, etcd may be using the database.
-        is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
+        is_rolled_back = any(posixpath.dirname(path) != directory.imported_wal for path in segments)
         if not is_rolled_back:
             world.probe.log(
                 "warn", "ignoring an etcd database because this member already has data; if it is a backup, "
-                "use `tercetutl snapshot restore`", moved_to=f"{database}.etcd",
+                "use `tercetutl snapshot restore`", moved_to=directory.imported_database,
             )  # fmt: skip
-            _retire_database(world, data_dir, database)
+            _retire_database(world, directory)
         return
     if not segments:
         return
@@ -91,38 +89,26 @@ async def adopt_etcd_directory(
         source = Import(file.read_at, file.size())
         if force_new_cluster:
             log = padded_to(log, source.state().applied_index)
-        await _migrate(world, data_dir, wal_dir, log, source)
+        await _migrate(world, directory, log, source)
     finally:
         file.close()
         lock.release()
-    _retire_database(world, data_dir, database)
+    _retire_database(world, directory)
 
 
-def _retire_database(world: World, data_dir: str, database: str) -> None:
+def _retire_database(world: World, directory: DataDirectory) -> None:
     """Replace etcd's database, whose content is in the backend, with the placeholder."""
     # The backend's name must be durable first, or a power cut could leave neither it nor the database.
-    world.disk.sync_dir(posixpath.join(data_dir, "member"))
-    world.disk.rename(database, f"{database}.etcd")
-    world.disk.sync_dir(posixpath.dirname(database))
-    write_placeholder(world, data_dir)
+    world.disk.sync_dir(directory.member)
+    world.disk.rename(directory.etcd_database, directory.imported_database)
+    world.disk.sync_dir(directory.snap)
+    directory.write_placeholder()
 
 
-def _etcd_wal_dir(wal_dir: str) -> str:
-    """Return the directory to which etcd's WAL is moved."""
-    return f"{wal_dir}.etcd"
-
-
-def _etcd_segments(world: World, wal_dir: str) -> list[str]:
+def _etcd_segments(world: World, directory: DataDirectory) -> list[str]:
     """Return etcd's WAL segments in order, including those already moved."""
-    disk = world.disk
-    paths_by_name: dict[str, str] = {}
-    for directory in (wal_dir, _etcd_wal_dir(wal_dir)):
-        if not disk.exists(directory):
-            continue
-        for name in disk.list(directory):
-            path = posixpath.join(directory, name)
-            if name.endswith(".wal") and _is_etcd_segment(world, path):
-                paths_by_name[name] = path
+    paths = (*directory.segments(directory.wal), *directory.segments(directory.imported_wal))
+    paths_by_name = {posixpath.basename(path): path for path in paths if _is_etcd_segment(world, path)}
     return [paths_by_name[name] for name in sorted(paths_by_name)]
 
 
@@ -134,50 +120,49 @@ def _is_etcd_segment(world: World, path: str) -> bool:
         file.close()
 
 
-async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, source: Import) -> None:
+async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source: Import) -> None:
     """Write a backend and a WAL from etcd's database (``source``) and log. The last rename commits it."""
     state = source.state()
     index = state.applied_index
     term = log.term_at(index)
     if term is None:
         raise MigrationError(f"etcd's WAL does not contain entry {index}, the applied index of its database")
-    member_dir = posixpath.join(data_dir, "member")
-    members, rejected = read_membership(log, state, _snap_files(world, member_dir))
+    members, rejected = read_membership(log, state, _snap_files(world, directory))
     entries = convert(log, index, rejected)
-    backend = posixpath.join(member_dir, "backend")
+    staged = directory.staged_backend
     disk = world.disk
 
     # Stage the backend.
-    for leftover in (f"{backend}.new", f"{backend}.new-lock"):
+    for leftover in (staged, f"{staged}-lock"):
         if disk.exists(leftover):
             disk.remove(leftover)
-    v2_store = _migrated_v2_store(world, member_dir, log, source, index)
+    v2_store = _migrated_v2_store(world, directory, log, source, index)
     # etcd does not record every entry in the applied index, so only a log that ends there shows a restore.
     is_snapshot = is_new(log, index) and not entries
     machines = machine_rows_of(source)
     job = RestoreJob(source, members, index, term, v2_store, machines=machines, is_snapshot=is_snapshot)
-    await write_backend(world, f"{backend}.new", job)
+    await write_backend(world, staged, job)
     world.probe.point("adopt.staged")
 
     # Replace etcd's WAL with one that continues after the backend.
-    _move_etcd_wal_aside(world, wal_dir)
+    _move_etcd_wal_aside(world, directory)
     world.probe.point("adopt.moved")
-    await _create_wal(world, data_dir, wal_dir, log, entries, index=index, term=term)
-    mark_directory(world, data_dir)
+    await _create_wal(world, directory, log, entries, index=index, term=term)
+    directory.mark()
     world.probe.point("adopt.logged")
 
-    disk.rename(f"{backend}.new", backend)
+    disk.rename(staged, directory.backend)
     world.probe.log(
-        "info", "migrated an etcd data directory; its WAL was moved", path=_etcd_wal_dir(wal_dir),
+        "info", "migrated an etcd data directory; its WAL was moved", path=directory.imported_wal,
         applied_index=index, entries=len(entries),
     )  # fmt: skip
 
 
 def _migrated_v2_store(
-    world: World, member_dir: str, log: EtcdLog, source: Import, index: int
+    world: World, directory: DataDirectory, log: EtcdLog, source: Import, index: int
 ) -> V2Store | None:
     """Return the v2 store after the entry at ``index``. Warn and return None if it cannot be rebuilt."""
-    v2_store = v2_store_at(log, index, _snap_files(world, member_dir))
+    v2_store = v2_store_at(log, index, _snap_files(world, directory))
     if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
         v2_store = source.v2_store() or v2_store
     if v2_store is None:
@@ -187,8 +172,7 @@ def _migrated_v2_store(
 
 async def _create_wal(
     world: World,
-    data_dir: str,
-    wal_dir: str,
+    directory: DataDirectory,
     log: EtcdLog,
     entries: tuple[Entry, ...],
     *,
@@ -197,7 +181,7 @@ async def _create_wal(
 ) -> None:
     """Create a WAL with the IDs and the hard state of etcd's log. ``entries`` follow the one at ``index``."""
     identity = Identity(log.cluster_id, log.member_id)
-    storage, _ = await Storage.open(world, data_dir, identity, directory=wal_dir)
+    storage, _ = await Storage.open(world, directory.data_dir, identity, directory=directory.wal)
     try:
         await storage.restart_at(index, term, log.hard_state)
         if entries:
@@ -206,24 +190,24 @@ async def _create_wal(
         storage.close()
 
 
-def _snap_files(world: World, member_dir: str) -> Iterator[bytes]:
+def _snap_files(world: World, directory: DataDirectory) -> Iterator[bytes]:
     """Yield the content of each of etcd's ``.snap`` files, newest first."""
-    directory = posixpath.join(member_dir, "snap")
-    for name in sorted(world.disk.list(directory), reverse=True):
+    for name in sorted(world.disk.list(directory.snap), reverse=True):
         if name.endswith(".snap"):
-            yield world.disk.read(posixpath.join(directory, name))
+            yield world.disk.read(posixpath.join(directory.snap, name))
 
 
-def _move_etcd_wal_aside(world: World, wal_dir: str) -> None:
+def _move_etcd_wal_aside(world: World, directory: DataDirectory) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
     disk = world.disk
-    etcd_dir = _etcd_wal_dir(wal_dir)
+    wal_dir = directory.wal
+    etcd_dir = directory.imported_wal
     disk.make_dirs(etcd_dir)
     for name in disk.list(wal_dir):
         path = posixpath.join(wal_dir, name)
         if name.endswith(".wal") and not _is_etcd_segment(world, path):
             disk.remove(path)
-        elif name != _LOCK:
+        elif path != directory.wal_lock:
             disk.rename(path, posixpath.join(etcd_dir, name))
     disk.sync_dir(etcd_dir)  # first, so that a crash may duplicate a file but never lose it
     disk.sync_dir(wal_dir)

@@ -24,10 +24,8 @@ from tercet.core.members import MemberView
 
 from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig, cluster_id, member_id
-from ..storage.data_format import mark_directory
+from ..directory.data_directory import DataDirectory
 from ..world import Change, DiskFile, World
-from .identity_file import read_identity, update_identity
-from .placeholder import has_only_placeholder
 from .url_compare import same_urls
 
 _READ_BYTES: Final = 1 << 20
@@ -73,12 +71,13 @@ def check_restored(world: World, data_dir: str) -> None:
     """Raise ``RestoreError`` if the directory holds an incomplete restore."""
     if not Safeguard.INCOMPLETE_RESTORE.is_enabled(world.environment):
         return
-    if has_only_placeholder(world.disk, data_dir):
+    directory = DataDirectory(world, data_dir)
+    if directory.has_only_placeholder():
         raise RestoreError(
             f"{data_dir} has only a copy of the placeholder member/snap/db, which holds no data: move it "
             "aside and restore a snapshot or member/backend"
         )
-    if read_identity(world.disk, data_dir).is_restoring:
+    if directory.identity().is_restoring:
         raise RestoreError(
             f"the snapshot restore into {data_dir} is incomplete: move it aside and restore again"
         )
@@ -204,18 +203,19 @@ async def _write_data_dir(
     cluster = _restored_cluster_id(source, members, config.initial_cluster_token)
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
     disk = world.disk
-    snap_dir = posixpath.join(config.data_dir, "member", "snap")
+    directory = config.directory(world)
+    snap_dir = directory.snap
     # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
-    update_identity(disk, config.data_dir, is_restoring=True, has_used_force_flag=len(members) > 1)
-    mark_directory(world, config.data_dir)
+    directory.update_identity(is_restoring=True, has_used_force_flag=len(members) > 1)
+    directory.mark()
     disk.make_dirs(snap_dir)
-    disk.make_dirs(config.wal_directory)
+    disk.make_dirs(config.paths.wal)
     v2_store = source.v2_store()
     buckets = restored_buckets(source, members, bump_revision)
-    await _write_database(world, posixpath.join(snap_dir, "db"), Export(buckets))
+    await _write_database(world, directory.etcd_database, Export(buckets))
     disk.write_atomic(posixpath.join(snap_dir, store_name(len(members))), store_file(members, v2_store))
-    disk.write_atomic(posixpath.join(config.wal_directory, LOG_NAME), log_file(member, cluster, members))
-    update_identity(disk, config.data_dir, is_restoring=False)
+    disk.write_atomic(posixpath.join(config.paths.wal, LOG_NAME), log_file(member, cluster, members))
+    directory.update_identity(is_restoring=False)
 
 
 async def _write_database(world: World, path: str, export: Export) -> None:

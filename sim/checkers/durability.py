@@ -23,6 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, ReadIndex, VoteReply, VoteRequest
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
+from tercet.net.directory.side_files import START_COUNT
 
 from ..cluster import SimMember
 from ..common.objects import Component, ObjectId
@@ -149,7 +150,7 @@ class DurabilityChecker:
         earlier_number = self._earlier_start_counts[name]
         self._start_counts[name] = number
         file = self._sim.host_of(name).disk.durable_file(
-            f"{self._members[name].config.data_dir}/member/start-count"
+            self._members[name].config.paths.side_file(START_COUNT.name)
         )
         durable_number = 0 if file is None else int(file.durable_bytes() or b"0")
         if not self.is_checked(name):

@@ -26,7 +26,6 @@ from tercet.core.raft.types import Applied, SnapshotInstalled
 from tercet.net.membership.bootstrap import plan_start
 from tercet.net.startup.recovery import RecoveredState, recover
 from tercet.net.storage.committer import Committer
-from tercet.net.storage.data_format import check_directory
 
 from ..cluster import SimMember
 from ..common.objects import Component, ObjectId
@@ -89,7 +88,7 @@ def recovered_copy(
     sim = SimWorld(member.host.engine.seed, file_system="posix")
     host = sim.host(member.host.name)
     host.disk = _InstantDisk(sim.engine, host, sim.file_system)
-    member.host.disk.copy_to(host.disk, (f"{member.config.data_dir}/member", member.config.wal_directory))
+    member.host.disk.copy_to(host.disk, (member.config.paths.member, member.config.paths.wal))
     if rng is not None and damage:
         host.disk.power_cut("keep")
         DAMAGE[damage](host.disk, rng)
@@ -101,7 +100,7 @@ def recovered_copy(
     config = replace(member.config, initial_cluster_problem="it has no WAL", machines=())
 
     async def start() -> RecoveredState:
-        check_directory(world, config.data_dir, config.wal_directory)
+        config.directory(world).check_format()
         return await recover(world, config, await plan_start(world, config), resources)
 
     with ExitStack() as resources:

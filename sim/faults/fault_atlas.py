@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.repair import VOTERS_MIN
+from tercet.net.directory.side_files import VOTER
 from tercet.net.startup.recovery import SKIPPED_DAMAGE
 
 from ..cluster import Cluster
@@ -30,9 +32,10 @@ from .wal_corruption import CORRUPTIONS
 
 _POLL_SECONDS = 0.05
 _MISREAD_SECONDS = 1.0  # for a member that repairs itself
-_BACKEND = "/data/member/backend"
-_VOTER_FILE = "/data/member/voter"
-_KEPT_COPY = "/data/member.damaged"
+_PATHS = DataPaths("/data")
+_BACKEND = _PATHS.backend
+_VOTER_FILE = _PATHS.side_file(VOTER.name)
+_KEPT_COPY = _PATHS.kept_copy
 
 
 @dataclass

@@ -300,8 +300,8 @@ class TestbedNemesis(ComposingNemesis):
         stop = self.sim.crash if cuts_power else self.sim.kill
         stop(host.name)
         assert isinstance(host.disk, HostDisk)
-        host.disk.erase(member.config.wal_directory)
-        host.disk.erase(f"{member.config.data_dir}/member")
+        host.disk.erase(member.config.paths.wal)
+        host.disk.erase(member.config.paths.member)
         self.sim.restart(host.name)
         return lambda: None
 

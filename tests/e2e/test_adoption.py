@@ -15,8 +15,8 @@ import pytest
 from tercet.core.backend_schema import load_machine
 from tercet.core.etcd.wal import read_log
 from tercet.core.wal import Identity
+from tercet.net.directory.data_directory import PLACEHOLDER
 from tercet.net.startup.migrate import adopt_etcd_directory
-from tercet.net.startup.placeholder import PLACEHOLDER
 from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld

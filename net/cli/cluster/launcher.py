@@ -15,14 +15,15 @@ from typing import Final, NamedTuple
 import trio
 from google.protobuf.json_format import ParseDict
 
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.common.cluster_health import DAMAGED, Health, State, assess
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.membership.survivors import open_survivors
 from tercet.net.real.client_world import client_world
-from tercet.net.startup.identity_file import read_identity
 
 from .layout import ClusterLayout, command_line, read_members
 from .member_process import Json, MemberProcess, request_json
@@ -373,7 +374,7 @@ class Launcher:
                 f"  Start them. If the data of {name} is lost, {self._repair_advice(member)}"
             )
         await _stop_unannounced(member)
-        shutil.rmtree(member.plan.data_dir / "member", ignore_errors=True)
+        shutil.rmtree(DataPaths(str(member.plan.data_dir)).member, ignore_errors=True)
         await self._require_free_port(member)
         self._start_process(member)
         report(f"{name} is joining as a new member")
@@ -466,8 +467,8 @@ async def _poll_while_running(
 
 async def _is_ready(member: MemberProcess) -> bool:
     """Return whether a new member has become a voter."""
-    disk = client_world("cluster").disk
-    return await _responds(member) and read_identity(disk, str(member.plan.data_dir)).join is None
+    directory = DataDirectory(client_world("cluster"), str(member.plan.data_dir))
+    return await _responds(member) and directory.identity().join is None
 
 
 async def _knows_leader(member: MemberProcess) -> bool:

@@ -6,12 +6,14 @@ may have been added, removed or replaced, and waiting for a removed member would
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from tercet.core.backend_schema import load_members
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.members import Members, MemberView
 from tercet.net.common.address import read_url
@@ -43,7 +45,7 @@ class ClusterLayout:
     @property
     def has_data(self) -> bool:
         """Whether the member has a WAL on disk."""
-        return any((self.data_dir / "member" / "wal").glob("*.wal"))
+        return any(Path(DataPaths(str(self.data_dir)).wal).glob("*.wal"))
 
 
 def lay_out(
@@ -112,10 +114,12 @@ def read_members(data_dir: Path) -> Members | None:
     """
     disk = RealDisk()
     states: list[_StoredState] = []
-    for path in sorted(data_dir.glob("*/member/backend")):
-        lock = disk.lock(str(path.parent / "wal" / "lock"))
+    for paths in (DataPaths(str(child)) for child in sorted(data_dir.glob("*"))):
+        if not os.path.exists(paths.backend):
+            continue
+        lock = disk.lock(paths.wal_lock)
         try:
-            states.append(_read_state(disk, path))
+            states.append(_read_state(disk, paths.backend))
         except (OSError, Corruption):
             continue
         finally:
@@ -126,9 +130,9 @@ def read_members(data_dir: Path) -> Members | None:
     return members if len(members) else None
 
 
-def _read_state(disk: Disk, path: Path) -> _StoredState:
+def _read_state(disk: Disk, path: str) -> _StoredState:
     """Return a backend's last applied index and its membership."""
-    backend = disk.open_backend(str(path))
+    backend = disk.open_backend(path)
     try:
         meta, members = load_members(backend)
         return _StoredState(0 if meta is None else meta.index, members)

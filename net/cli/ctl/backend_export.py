@@ -15,13 +15,14 @@ from typing import Final
 
 from tercet.core import __version__
 from tercet.core.backend_schema import load_machine
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
+from tercet.net.directory.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
-from tercet.net.startup.placeholder import PLACEHOLDER
 from tercet.net.storage.verification import verify_backend
 from tercet.net.world import Change
 
@@ -53,7 +54,7 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
     _reject_etcd_path(path)
     if os.path.isdir(path):
         check_data_format(path)
-    backend_in_directory = os.path.join(path, "member", "backend")
+    backend_in_directory = DataPaths(path).backend
     database = backend_in_directory if os.path.isfile(backend_in_directory) else path
     if not _is_tercet_backend(database):
         yield path
@@ -69,11 +70,9 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
 
 def _reject_etcd_path(path: str) -> None:
     """Raise ``Failure`` for ``member/snap/db`` of a Tercet member, which etcd's recovery guides name."""
-    snap, name = os.path.split(os.path.abspath(path))
-    member, directory = os.path.split(snap)
-    backend = os.path.join(member, "backend")
-    if (directory, name) == ("snap", "db") and _is_tercet_backend(backend):
-        raise Failure(ERROR, f"{path} does not hold the data of a Tercet member: use {backend}")
+    paths = DataPaths(os.path.abspath(os.path.join(path, "..", "..", "..")))
+    if os.path.abspath(path) == paths.etcd_database and _is_tercet_backend(paths.backend):
+        raise Failure(ERROR, f"{path} does not hold the data of a Tercet member: use {paths.backend}")
     if _has_bytes_at(path, 0, PLACEHOLDER):  # a copy
         raise Failure(ERROR, f"{path} is a placeholder without data: use a snapshot or member/backend")
 

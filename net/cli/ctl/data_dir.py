@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from tercet.core.data_paths import DataPaths
 from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.etcd.wal import newest_version, read_log
@@ -34,12 +35,13 @@ _ETCD_3_5: Final = (3, 5)
 
 def check_data_format(data_dir: str, wal_dir: str = "") -> None:
     """Raise ``UnsupportedFormat`` unless this build can read the directory, or ``Failure`` if unreadable."""
-    from tercet.net.storage.data_format import check_directory
+
+    from tercet.net.directory.data_directory import DataDirectory
 
     from .connect import world
 
     try:
-        check_directory(world(), data_dir, wal_dir or os.path.join(data_dir, "member", "wal"))
+        DataDirectory(world(), data_dir, wal_dir).check_format()
     except OSError as problem:
         raise Failure(ERROR, f"open {problem.filename}: {reason(problem)}") from None
 
@@ -57,20 +59,21 @@ def defragment(data_dir: str, wal_dir: str = "", timeout: float | None = None) -
         UnsupportedFormat: This build cannot read the directory; nothing was modified.
     """
     check_data_format(data_dir, wal_dir)
-    path = os.path.join(data_dir, "member", "backend")
-    if os.path.exists(path):
-        _defragment_backend(path, wal_dir or os.path.join(data_dir, "member", "wal"), timeout)
+    paths = DataPaths(data_dir, wal_dir)
+    if os.path.exists(paths.backend):
+        _defragment_backend(paths, timeout)
     else:
         with _rewritten(data_dir, timeout):  # etcd's format: the rewrite itself compacts it
             pass
 
 
-def _defragment_backend(path: str, wal_dir: str, timeout: float | None) -> None:
-    """Defragment Tercet's backend at ``path`` under the WAL's lock. See ``defragment`` for ``timeout``."""
-    lock_path = os.path.join(wal_dir, "lock")
-    if not glob.glob(os.path.join(glob.escape(wal_dir), "*.wal")):
+def _defragment_backend(paths: DataPaths, timeout: float | None) -> None:
+    """Defragment Tercet's backend under the WAL's lock. See ``defragment`` for ``timeout``."""
+    path = paths.backend
+    lock_path = paths.wal_lock
+    if not glob.glob(os.path.join(glob.escape(paths.wal), "*.wal")):
         if Safeguard.DEFRAG_LOCK.is_enabled(os.environ):
-            raise Failure(ERROR, f"there is no WAL in {wal_dir}: specify its directory with --wal-dir")
+            raise Failure(ERROR, f"there is no WAL in {paths.wal}: specify its directory with --wal-dir")
         lock_path = f"{path}-defrag-lock"  # excludes another defragmentation, but not a member's start
     _wait_until_closed(path, is_open, timeout)
     try:
@@ -88,7 +91,7 @@ def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, tim
     Raises:
         Failure: The directory is not a stopped etcd's, or the check failed. Nothing was modified.
     """
-    if os.path.exists(os.path.join(data_dir, "member", "backend")):
+    if os.path.exists(DataPaths(data_dir).backend):
         raise Failure(
             ERROR,
             f"{data_dir} is in Tercet's format, which needs no migration; to move to etcd, save a snapshot "
@@ -117,7 +120,7 @@ def _check_migration(data_dir: str, current: tuple[int, int], target: tuple[int,
             ERROR, f'cannot create migration plan: version "{newer[0]}.{newer[1]}.0" is not supported'
         )
     if target < current:
-        segments = sorted(Path(data_dir, "member", "wal").glob("*.wal"))
+        segments = sorted(Path(DataPaths(data_dir).wal).glob("*.wal"))
         needed = newest_version(read_log((path.name, path.read_bytes()) for path in segments))
         if target < needed:
             raise Failure(
@@ -166,7 +169,7 @@ def is_open(path: str) -> bool:
 @contextmanager
 def _rewritten(data_dir: str, timeout: float | None) -> Iterator[dict[bytes, Entries]]:
     """Yield the buckets of etcd's database for changes, then atomically replace it with a compact copy."""
-    path = os.path.join(data_dir, "member", "snap", "db")
+    path = DataPaths(data_dir).etcd_database
     try:
         _wait_until_closed(path, _is_locked, timeout)
     except OSError as problem:

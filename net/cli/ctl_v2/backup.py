@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from tercet.core.data_format import UnsupportedFormat
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.etcd.data_dir import log_with_cluster_id
 from tercet.core.etcd.snapshot import HASH_BYTES, Export
@@ -35,22 +36,20 @@ CHUNK_BYTES: Final = 1 << 20
 
 def backup(context: Context) -> None:
     """Run ``backup``. Nothing is overwritten: the target directories must be new or empty."""
-    source = Path(context.text("data-dir"), "member")
-    target = Path(context.text("backup-dir"), "member")
-    wal_source = Path(context.text("wal-dir") or source / "wal")
-    wal_target = Path(context.text("backup-wal-dir") or target / "wal")
-    is_tercet = (source / "backend").exists()
+    source = DataPaths(context.text("data-dir"), context.text("wal-dir"))
+    target = DataPaths(context.text("backup-dir"), context.text("backup-wal-dir"))
+    is_tercet = os.path.exists(source.backend)
     try:
-        check_data_format(context.text("data-dir"), str(wal_source))
+        check_data_format(source.data_dir, source.wal_dir)
         with_v3 = context.flag("with-v3")
         if is_tercet:
             from .backup_native import back_up_member
 
-            os.stat(wal_source)  # fails for a missing WAL directory before anything is created
-            _create_empty_directories(target, wal_target)
-            back_up_member(wal_source, source, target, wal_target, with_v3=with_v3)
+            os.stat(source.wal)  # fails for a missing WAL directory before anything is created
+            _create_empty_directories(Path(target.member), Path(target.wal))
+            back_up_member(source, target, with_v3=with_v3)
         else:
-            _back_up_etcd(wal_source, source, target, wal_target, with_v3=with_v3)
+            _back_up_etcd(source, target, with_v3=with_v3)
     except OSError as problem:
         _log(f"open {problem.filename}: {reason(problem)}")
         raise Failure(BAD_ARGS, "") from None
@@ -60,27 +59,25 @@ def backup(context: Context) -> None:
         raise plain(f"{problem}; if etcd was writing to it, retry") from None
 
 
-def _back_up_etcd(wal_source: Path, source: Path, target: Path, wal_target: Path, *, with_v3: bool) -> None:
-    """Copy etcd's latest snapshot, its WAL with a new cluster ID and, if ``with_v3``, its database.
-
-    ``source`` and ``target`` are the ``member`` directories.
-    """
-    snapshots = _files(source / "snap", "*.snap")
-    segments = _files(wal_source, "*.wal")
-    _create_empty_directories(target / "snap", wal_target)
+def _back_up_etcd(source: DataPaths, target: DataPaths, *, with_v3: bool) -> None:
+    """Copy etcd's latest snapshot, its WAL with a new cluster ID and, if ``with_v3``, its database."""
+    wal_target = Path(target.wal)
+    snapshots = _files(Path(source.snap), "*.snap")
+    segments = _files(Path(source.wal), "*.wal")
+    _create_empty_directories(Path(target.snap), wal_target)
     if snapshots:
         latest = snapshots[-1]
-        shutil.copyfile(latest, target / "snap" / latest.name)
+        shutil.copyfile(latest, Path(target.snap) / latest.name)
     files = ((path.name, path.read_bytes()) for path in segments)
     new_cluster_id = secrets.randbits(63)
     for name, data in log_with_cluster_id(files, new_cluster_id):
         (wal_target / name).write_bytes(data)
     if with_v3:
-        _copy_database(source / "snap" / "db", target / "snap" / "db")
+        _copy_database(Path(source.etcd_database), Path(target.etcd_database))
     else:
         copied_log = read_log((path.name, (wal_target / path.name).read_bytes()) for path in segments)
-        _write_empty_database(target / "snap" / "db", copied_log.hard_state.commit_index)
-    _sync_files(target / "snap")
+        _write_empty_database(Path(target.etcd_database), copied_log.hard_state.commit_index)
+    _sync_files(Path(target.snap))
     _sync_files(wal_target)
 
 

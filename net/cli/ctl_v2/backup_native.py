@@ -19,14 +19,14 @@ from msgspec.structs import replace
 
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta
 from tercet.core.command import Command
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import TercetError
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET
 from tercet.core.raft.types import Entry, EntryKind, HardState
 from tercet.core.wal import Identity, recover
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.real.backend import RealBackend, map_bytes
 from tercet.net.real.thread_pool import DiskThreads
-from tercet.net.startup.placeholder import write_placeholder
-from tercet.net.storage.data_format import mark_directory
 from tercet.net.storage.verification import verify_backend
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Change
@@ -40,26 +40,20 @@ _V3_COMMANDS: Final = (
 )  # fmt: skip
 
 
-def back_up_member(wal_source: Path, source: Path, target: Path, wal_target: Path, *, with_v3: bool) -> None:
+def back_up_member(source: DataPaths, target: DataPaths, *, with_v3: bool) -> None:
     """Copy a member's data. The target directories must exist and be empty.
-
-    Args:
-        wal_source: The source WAL directory.
-        source: The source ``member`` directory.
-        target: The target ``member`` directory.
-        wal_target: The target WAL directory.
 
     Raises:
         Failure: The source is unreadable, or its log was truncated during the copy.
     """
     try:
-        _copy_backend(str(source / "backend"), str(target / "backend"))
+        _copy_backend(source.backend, target.backend)
         # Read the WAL after the backend, so that it reaches at least as far as the copied state.
-        segments = ((path.name, path.read_bytes()) for path in sorted(wal_source.glob("*.wal")))
+        segments = ((path.name, path.read_bytes()) for path in sorted(Path(source.wal).glob("*.wal")))
         recovered = recover(segments, None)
         if recovered.tail is None:
-            raise plain(f"there is no WAL in {wal_source}: specify its directory with --wal-dir")
-        with closing(RealBackend(str(target / "backend"), DiskThreads(1))) as backend:
+            raise plain(f"there is no WAL in {source.wal}: specify its directory with --wal-dir")
+        with closing(RealBackend(target.backend, DiskThreads(1))) as backend:
             verify_backend(backend)
             meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
             entries = _entries_after(meta.index, recovered.entries)
@@ -68,9 +62,9 @@ def back_up_member(wal_source: Path, source: Path, target: Path, wal_target: Pat
             # The v3 entries become no-ops, so that the other entries keep their indexes.
             entries = tuple(replace(entry, data=b"") if _is_v3_entry(entry) else entry for entry in entries)
         identity = replace(recovered.tail.header.identity, cluster_id=secrets.randbits(63))
-        trio.run(_write_log, target, wal_target, identity, meta, recovered.hard_state, entries)
+        trio.run(_write_log, target, identity, meta, recovered.hard_state, entries)
     except (TercetError, lmdb.Error) as problem:
-        raise plain(f"{source} cannot be copied: {problem}") from None
+        raise plain(f"{source.member} cannot be copied: {problem}") from None
 
 
 def _copy_backend(source: str, target: str) -> None:
@@ -101,18 +95,16 @@ def _is_v3_entry(entry: Entry) -> bool:
 
 
 async def _write_log(
-    target: Path,
-    wal_dir: Path,
+    target: DataPaths,
     identity: Identity,
     meta: Meta,
     hard_state: HardState,
     entries: tuple[Entry, ...],
 ) -> None:
     """Create a WAL that begins after the applied index of the copied backend, and append ``entries``."""
-    storage, _ = await Storage.open(world(), str(target.parent), identity, directory=str(wal_dir))
+    storage, _ = await Storage.open(world(), target.data_dir, identity, directory=target.wal)
     try:
-        mark_directory(world(), str(target.parent))
-        write_placeholder(world(), str(target.parent))
+        DataDirectory(world(), target.data_dir).write_placeholder()
         commit = max(hard_state.commit_index, meta.index)
         await storage.restart_at(meta.index, meta.term, replace(hard_state, commit_index=commit))
         if entries:

@@ -43,7 +43,7 @@ def starts_as_proxy(world: World, config: MemberConfig) -> bool:
     disk = world.disk
     entries = disk.list(config.data_dir) if disk.exists(config.data_dir) else []
     has_proxy_data = "proxy" in entries
-    has_member_data = "member" in entries
+    has_member_data = disk.exists(config.paths.member)
     if has_proxy_data and has_member_data:
         raise Rejected(
             f"invalid datadir {config.data_dir}: both member and proxy directories exist; remove one"

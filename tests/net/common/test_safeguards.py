@@ -9,8 +9,8 @@ import pytest
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.common.safeguards import VARIABLE, Safeguard
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.server.http.health import HealthChecks
-from tercet.net.startup.identity_file import update_identity
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -65,7 +65,7 @@ def test_rejected_directory_starts_without_its_safeguard(
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")
         cluster.reconfigure("n1", initial_cluster_token="production")
-        update_identity(sim.world_for("n1").disk, "/data", **stored)
+        DataDirectory(sim.world_for("n1"), "/data").update_identity(**stored)
         await sim.sleep(1.0)  # blocking writes run ahead of virtual time
         sim.environment[VARIABLE] = all_except(safeguard)
         await reboot(sim, "n1")

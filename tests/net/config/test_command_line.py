@@ -310,8 +310,8 @@ def test_experimental_flags_reach_config(prefix: str) -> None:
     config = parse([*(f"--{prefix}{word}" for word in words), "--wal-dir=w"], {}).config
     assert (config.max_learners, config.read_only_lease) == (3, True)
     assert (config.compact_hash_check_enabled, config.compact_hash_check_time) == (True, 5.0)
-    assert (config.wal_dir, config.wal_directory) == ("w", "w")
-    assert parse([], {}).config.wal_directory == "default.etcd/member/wal"
+    assert (config.wal_dir, config.paths.wal) == ("w", "w")
+    assert parse([], {}).config.paths.wal == "default.etcd/member/wal"
 
 
 @pytest.mark.parametrize(("gates", "wanted"), [

@@ -8,10 +8,9 @@ from dataclasses import replace
 import pytest
 
 from tercet.net.config.member_config import MemberConfig
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.member import run_member
 from tercet.net.membership.bootstrap import plan_start
-from tercet.net.startup.identity_file import read_identity
-from tercet.net.startup.placeholder import write_placeholder
 from tercet.net.startup.recovery import recover
 from tercet.net.startup.restore import RestoreError, check_restored
 from tercet.net.world import World
@@ -73,7 +72,7 @@ def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig
         with ExitStack() as resources:
             start = await plan_start(world, MemberConfig(data_dir="/data"))
             await recover(world, replace(config, data_dir="/data"), start, resources)
-        assert read_identity(world.disk, "/data").token is None
+        assert DataDirectory(world, "/data").identity().token is None
 
     run_in_world(test)
 
@@ -91,7 +90,7 @@ def test_backup_that_is_copied_over_the_placeholder_is_kept_and_reported() -> No
 
 def test_member_does_not_start_on_a_copy_of_the_placeholder() -> None:
     async def test(world: World) -> None:
-        write_placeholder(world, "/data")
+        DataDirectory(world, "/data").write_placeholder()
         check_restored(world, "/data")  # as after a crash of the first start
         world.disk.make_dirs("/copy/member/snap")
         world.disk.write_atomic("/copy/member/snap/db", world.disk.read("/data/member/snap/db"))

@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.server.http.health import HealthChecks
-from tercet.net.startup.identity_file import read_identity
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -182,7 +182,7 @@ def test_power_cut_at_any_disk_operation_of_the_forced_start_neither_skips_nor_r
             sim.restart("n1")
             await sim.sleep(9.0)
             assert await get(cluster, "n1") == b"old", operation
-            assert read_identity(sim.world_for("n1").disk, "/data").has_used_force_flag, operation
+            assert DataDirectory(sim.world_for("n1"), "/data").identity().has_used_force_flag, operation
             sim.crash("n1")
             host.disk.wipe()
             before.copy_to(host.disk, ("/data",))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.net.startup.identity_file import end_join
+from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.world import Disk
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.disk_port import DiskPort
@@ -99,15 +99,17 @@ def test_cluster_pauses_during_a_long_shortage_and_then_resumes() -> None:
 async def test_node_waits_for_a_descriptor_to_record_its_join(site: Deployment) -> None:
     errors = [OSError(errno.EMFILE, "Too many open files") for _ in range(3)]
 
-    def end_join_after_errors(disk: Disk, data_dir: str) -> None:
+    end_join = DataDirectory.end_join
+
+    def end_join_after_errors(directory: DataDirectory) -> None:
         if errors:
             raise errors.pop()
-        end_join(disk, data_dir)
+        end_join(directory)
 
     (a,) = await site.found("a")
     (b,) = site.add("b")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("tercet.net.member.end_join", end_join_after_errors)
+        patch.setattr(DataDirectory, "end_join", end_join_after_errors)
         await site.start(a, b, update=True)
         await site.converge_without_loss()
     assert not errors

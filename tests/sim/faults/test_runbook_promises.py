@@ -10,6 +10,7 @@ import pytest
 from tercet.core.etcd.data_dir import restored_buckets
 from tercet.core.force_new_cluster import force_new_cluster
 from tercet.core.raft.types import Entry, HardState
+from tercet.core.stored_identity import StoredIdentity
 from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.choices import OPENING_RUNS
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
@@ -20,7 +21,6 @@ from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.membership import auto_promote, force_flag, survivors
 from tercet.net.peers.transport import Peer, Peers, _Route
 from tercet.net.startup import restore
-from tercet.net.startup.identity_file import StoredIdentity
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 
 from tests.support.plans import seeded_plan

@@ -45,9 +45,9 @@ class Part(NamedTuple):
 PARTS = {
     "files": Part(
         "data",
-        """core/wal/ net/background/compactor net/real/backend net/config/member_config net/startup/
-        net/storage/committer net/storage/data_format net/storage/wal net/statemachine/calls/crash_guard
-        net/proxies/v2/endpoints net/real/user_code""",
+        """core/data_paths core/wal/ net/background/compactor net/directory/ net/real/backend
+        net/config/member_config net/startup/ net/storage/committer net/storage/wal
+        net/statemachine/calls/crash_guard net/proxies/v2/endpoints net/real/user_code""",
     ),
     # A leader sends the rows of its backend as a snapshot.
     "backend": Part(
@@ -78,7 +78,6 @@ EXEMPT = {
     "another project's format": """core/etcd/ core/wire/grpc core/wire/http2/ net/common/portable net/proxies/
         net/membership/discovery net/server/http/ net/server/v2/ net/tls/""",
     "for users": "core/trace net/cli/ net/client/ net/membership/recovery_hints net/telemetry/",
-    "optional, and ignored if it is unreadable": "net/startup/peers_file",
     "only in memory": "core/raft/log core/raft/state",
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
@@ -94,7 +93,6 @@ _VARIABLE_TYPES = {
 _NOT_IN_A_FORMAT = re.compile(r"BLANK|ZEROS|CONSOLE_HEADER|SCRIPTS_PATH|.*(ATTRIBUTE|METHOD|METRICS|RULE)")
 _USES_A_FORMAT = re.compile(
     r"msgpack\.|msgspec\.msgpack|json\.(decode|Decoder)\(|import struct\b|from struct |\.write_at(omic)?\("
-    r'|join\(.*"member"'
 )
 
 
@@ -141,6 +139,8 @@ class ModuleFormat:
             self.lines.add(f"call {self._evaluate(ast.unparse(call.args[0]))}")
         elif function == "posixpath.join":
             self._add_path(call.args)
+        elif function.startswith("SideFile"):
+            self._add_path(call.args[:1])
         elif re.search(r"\b(Decoder|decode)$", function):
             decoded = call.args[:1] if function.endswith("Decoder") else []
             for node in decoded + [keyword.value for keyword in call.keywords if keyword.arg == "type"]:

@@ -9,7 +9,6 @@ from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.membership.recovery_hints import describe
 from tercet.net.membership.survivors import RecoveryRejected, open_survivors
-from tercet.net.startup.recovery import has_log
 from tercet.net.storage.wal import DirectoryLocked, StorageFailed
 from tercet.net.tls.context import peer_client_tls
 from tercet.net.tls.settings import ClientTls, TlsSettings
@@ -90,10 +89,10 @@ def _check_paths(real_world: World, config: MemberConfig) -> None:
     if_lost = "pass only the directories of other members, or restore a snapshot if none has data"
     if not real_world.disk.exists(data_dir):
         raise RecoveryRejected(f"{data_dir} does not exist. Correct the path. If the data is lost, {if_lost}")
-    has_backend = real_world.disk.exists(os.path.join(data_dir, "member", "backend"))
-    if has_backend and not has_log(real_world, config.wal_directory):
+    directory = config.directory(real_world)
+    if directory.has_backend() and not directory.has_log():
         raise RecoveryRejected(
-            f"there is no WAL in {config.wal_directory}: specify its directory with --wal-dir, for one data "
+            f"there is no WAL in {config.paths.wal}: specify its directory with --wal-dir, for one data "
             f"directory at a time. If the WAL is lost, {if_lost}"
         )
 

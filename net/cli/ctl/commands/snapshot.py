@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from tercet.core.data_format import UnsupportedFormat
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.net.common.safeguards import Safeguard
@@ -177,9 +178,9 @@ def restore(context: Context) -> None:
     data_dir = options.data_dir or f"{options.name}.etcd"
     log_fields = {
         "path": path,
-        "wal-dir": context.text("wal-dir") or os.path.join(data_dir, "member", "wal"),
+        "wal-dir": DataPaths(data_dir, options.wal_dir).wal,
         "data-dir": data_dir,
-        "snap-dir": os.path.join(data_dir, "member", "snap"),
+        "snap-dir": DataPaths(data_dir).snap,
     }
     from ..backend_export import as_snapshot
 
@@ -213,7 +214,7 @@ def _restore_options(context: Context) -> RestoreOptions:
 @contextmanager
 def _removed_on_failure(data_dir: str, wal_dir: str) -> Iterator[None]:
     """Remove the directories that a failed restore has created, so that the command can be repeated."""
-    paths = (wal_dir, os.path.join(data_dir, "member"), data_dir)
+    paths = (wal_dir, DataPaths(data_dir).member, data_dir)
     new_paths = [path for path in paths if not os.path.lexists(path)]
     try:
         yield

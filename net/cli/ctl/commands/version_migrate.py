@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from tercet.core.data_paths import DataPaths
+
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write
@@ -20,7 +22,7 @@ def migrate(context: Context) -> None:
     """Run ``migrate``. It always fails, because Tercet data directories have no etcd v2 store file."""
     if not context.text("transformer"):
         write("using default transformer\n")
-    directory = os.path.join(context.text("data-dir"), "member", "snap")
+    directory = DataPaths(context.text("data-dir")).snap
     try:
         os.listdir(directory)
     except OSError as problem:

@@ -16,7 +16,7 @@ from tercet.net.cli.ctl.connect import world
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.common.safeguards import VARIABLE
-from tercet.net.storage.data_format import mark_directory
+from tercet.net.directory.data_directory import DataDirectory
 
 #: Opens a backend like a member, prints "open", and holds it until stdin closes.
 HOLDER = """
@@ -38,7 +38,7 @@ def data_dir(tmp_path: Path) -> Path:
     """Return a data directory whose WAL is in the separate directory ``log``."""
     member = tmp_path / "data" / "member"
     member.mkdir(parents=True)
-    mark_directory(world(), str(member.parent))
+    DataDirectory(world(), str(member.parent)).mark()
     trio.run(_fill, member / "backend")
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "0-0.wal").touch()

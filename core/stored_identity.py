@@ -1,17 +1,13 @@
-"""``member/identity``: the facts about a node's place in a cluster that are not in its log."""
+"""The file ``identity``: the facts about a node's place in a cluster that are not in its log."""
 
 from __future__ import annotations
 
-import posixpath
 from enum import StrEnum
 
 import msgspec
 
-from tercet.core.errors import Corruption
-from tercet.core.incarnation import NO_INCARNATION, Incarnation
-from tercet.core.members import MemberView
-
-from ..world import Disk
+from .incarnation import NO_INCARNATION, Incarnation
+from .members import MemberView
 
 
 class Cause(StrEnum):
@@ -67,31 +63,3 @@ class StoredIdentity(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unk
     def stage_of(self, member_id: int) -> Stage | None:
         """Return the stage of a member ID, or None if it is not joining."""
         return self.join.stage if self.join is not None and self.join.member_id == member_id else None
-
-
-def read_identity(disk: Disk, data_dir: str) -> StoredIdentity:
-    """Read the file. This blocks. Raises ``Corruption`` or ``OSError``."""
-    path = posixpath.join(data_dir, "member", "identity")
-    try:
-        return msgspec.json.decode(disk.read(path) if disk.exists(path) else b"{}", type=StoredIdentity)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise Corruption(f"{path} is damaged; it records whether this member may start") from None
-
-
-def update_identity(disk: Disk, data_dir: str, **changes: object) -> None:
-    """Replace fields of ``StoredIdentity`` atomically and durably. Blocks and raises as a read does."""
-    stored = read_identity(disk, data_dir)
-    updated = msgspec.structs.replace(stored, **changes)
-    if updated != stored:
-        _write(disk, data_dir, updated)
-
-
-def end_join(disk: Disk, data_dir: str) -> None:
-    """Record durably that this node has joined. Blocks and raises as a read does, and may be repeated."""
-    # Always write: an earlier attempt may have replaced the file, but failed to open and sync its directory.
-    _write(disk, data_dir, msgspec.structs.replace(read_identity(disk, data_dir), join=None))
-
-
-def _write(disk: Disk, data_dir: str, identity: StoredIdentity) -> None:
-    disk.make_dirs(posixpath.join(data_dir, "member"))
-    disk.write_atomic(posixpath.join(data_dir, "member", "identity"), msgspec.json.encode(identity))
