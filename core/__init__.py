@@ -8,6 +8,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     etcd
     backend_schema
     machine
+    start
     state_hash  repair  stored_identity
     auth  apply_version  lifecycle  alarms  machine_rows  versions  v2  force_new_cluster
     lease  members  incarnation_rule

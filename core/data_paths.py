@@ -68,8 +68,8 @@ class DataPaths:
 
     @property
     def imported_wal(self) -> str:
-        """Where an import keeps etcd's WAL."""
-        return f"{self.wal}.etcd"
+        """Where an import keeps etcd's WAL. It is inside ``member``, so no other data can inherit it."""
+        return f"{self.default_wal}.etcd"
 
     def side_file(self, name: str) -> str:
         """Return the path of one of the small files in ``net.directory.side_files``."""

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import posixpath
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final, TypeVar
 
 import msgspec
 
 from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat, check_format, missing_format
 from tercet.core.data_paths import DataPaths
-from tercet.core.errors import Corruption
+from tercet.core.errors import Corruption, Damaged
+from tercet.core.etcd.wal import is_etcd_log
+from tercet.core.start import EtcdFiles, Stored
 from tercet.core.stored_identity import StoredIdentity
 from tercet.core.wal import HEADER_BYTES, Identity
 from tercet.core.wal.format import check_segment_format, decode_header
 
 from ..world import World
-from .side_files import FORMAT, IDENTITY, SideFile, StoredFormat
+from .side_files import FORMAT, IDENTITY, VOTER, SideFile, StoredFormat
 
 T = TypeVar("T")
 
@@ -36,6 +38,45 @@ class DataDirectory(DataPaths):
         self._world = world
         self._disk = world.disk
         self._own_format = StoredFormat(b"%d" % DATA_FORMAT, world.build)
+
+    def inspect(self) -> Stored:
+        """Return what ``core.start`` decides on. This changes nothing.
+
+        Raises:
+            UnsupportedFormat: See ``check_format``.
+            Corruption: The file ``identity`` is damaged.
+        """
+        self.check_format()
+        stored = Stored(
+            paths=DataPaths(self.data_dir, self.wal_dir),
+            identity=self.identity(),
+            voter=self.read(VOTER),
+            has_backend=self.has_backend(),
+            has_log=self.has_log(),
+            has_only_placeholder=self.has_only_placeholder(),
+            has_kept_copy=self.has_kept_copy(),
+        )
+        if self.has_etcd_database():
+            etcd_segments = self.etcd_segments(self.wal)
+            etcd = EtcdFiles(
+                has_log=bool(etcd_segments),
+                has_restored_log=bool(self.wal_dir and self.etcd_segments(self.default_wal)),
+                has_imported_log=bool(self.etcd_segments(self.imported_wal)),
+                has_staged_backend=self._disk.exists(self.staged_backend),
+                has_imported_database=self._disk.exists(self.imported_database),
+            )
+            return msgspec.structs.replace(
+                stored, etcd=etcd, has_log=self.segments(self.wal) != etcd_segments
+            )
+        try:
+            log = self.log_identity()
+        except Damaged as damage:
+            return msgspec.structs.replace(stored, damage=str(damage))
+        other_log = None
+        if self.wal_dir:
+            with suppress(Corruption, UnsupportedFormat):  # no start could use such a WAL
+                other_log = DataDirectory(self._world, self.data_dir).log_identity()
+        return msgspec.structs.replace(stored, log=log, has_other_log=other_log not in (None, log))
 
     # Side files.
 
@@ -138,6 +179,10 @@ class DataDirectory(DataPaths):
         """Return the paths of the WAL segments in a directory, Tercet's or etcd's, in order."""
         names = self._disk.list(directory) if self._disk.exists(directory) else []
         return [posixpath.join(directory, name) for name in names if name.endswith(".wal")]
+
+    def etcd_segments(self, directory: str) -> list[str]:
+        """Return those of ``segments`` that have etcd's format."""
+        return [path for path in self.segments(directory) if is_etcd_log(self._head(path, HEADER_BYTES))]
 
     def has_log(self) -> bool:
         return bool(self.segments(self.wal))

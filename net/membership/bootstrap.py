@@ -1,8 +1,7 @@
-"""Decide how a member starts: from its WAL, by bootstrapping a new cluster, or by joining one.
+"""Find the place of a member with etcd's flags: by bootstrapping a new cluster, or by joining one.
 
-If a WAL exists, it determines the member's identity and, as in etcd, the bootstrap flags are ignored. The one
-exception is a request for a "new" cluster with a different token, which is rejected as a mistake. Without a
-WAL, ``--initial-cluster-state`` decides.
+A member with a WAL keeps its identity and, as in etcd, ignores the bootstrap flags. Without a WAL,
+``--initial-cluster-state`` decides.
 
 "new": The member and cluster IDs are derived from ``--initial-cluster``. The log starts with one committed
 entry per initial member, identical on all members. A member that lost its data directory must not start this
@@ -33,7 +32,7 @@ from tercet.core.wal import Identity
 from tercet.core.wire.peer import HTTP_PEER, HttpPeer, PeerProtocolError
 
 from ..common.safeguards import Safeguard
-from ..config.member_config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
+from ..config.member_config import MemberConfig, cluster_id, member_id
 from ..connections.dial import Dialer
 from ..startup.recovery import BootstrapResult
 from ..startup.url_compare import resolve_urls, same_urls
@@ -47,7 +46,7 @@ _NO_PEER_RESPONDED: Final = (
 
 
 class BootstrapError(Rejected):
-    """The member must not bootstrap. Nothing was bound or written."""
+    """The member must not start with this data and these flags. Its data is unchanged."""
 
 
 class AlreadyStarted(BootstrapError):
@@ -59,28 +58,27 @@ class AlreadyStarted(BootstrapError):
         self.members = tuple(members)
 
 
-async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
-    """Determine the member's identity and initial state without binding or writing anything.
+def plan_restart(config: MemberConfig, identity: Identity) -> BootstrapResult:
+    """Return the start of a member whose WAL has ``identity``."""
+    new_cluster = None if config.peers else _plan_new_cluster(config)
+    if new_cluster is not None and new_cluster.identity == identity:
+        return new_cluster  # it may have crashed before writing the bootstrap entries
+    return BootstrapResult(identity)
+
+
+async def plan_first_start(world: World, config: MemberConfig) -> BootstrapResult:
+    """Determine a new member's identity and initial state without binding or writing anything.
 
     Raises:
-        BootstrapError: A peer reports that this member has started before, the running cluster does not know
-            this member or does not run Tercet, or the data belongs to another cluster.
-        Corruption: The WAL cannot be read.
+        BootstrapError: A peer reports that this member has started before, or the running cluster does not
+            know this member or does not run Tercet.
         ValueError: The flags are inconsistent.
     """
-    identity = config.directory(world).log_identity()
-    if identity is not None and config.peers:
-        return BootstrapResult(identity)
-    new_cluster = _plan_new_cluster(config)
-    if identity is not None:
-        _check_token(world, config)
-        if new_cluster is not None and new_cluster.identity == identity:
-            return new_cluster  # it may have crashed before writing the bootstrap entries
-        return BootstrapResult(identity)
     if config.initial_cluster_problem:
         raise ValueError(config.initial_cluster_problem)
     if config.initial_cluster_state == "existing":
         return await _join(world, config)
+    new_cluster = _plan_new_cluster(config)
     if new_cluster is None:
         raise ValueError(f'couldn\'t find local name "{config.name}" in the initial cluster configuration')
     await _check_own_urls(world, config)
@@ -122,20 +120,6 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
         raise ValueError(
             f"--initial-cluster has {','.join(f'{config.name}={url}' for url in listed)} but missing from"
             f" --initial-advertise-peer-urls={','.join(advertised)}"
-        )
-
-
-def _check_token(world: World, config: MemberConfig) -> None:
-    """Reject an explicit token that differs from the stored one. The default token is not checked."""
-    stored = config.directory(world).identity().token
-    token = config.initial_cluster_token
-    if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or stored is None:
-        return
-    if stored != token and Safeguard.CLUSTER_TOKEN.is_enabled(world.environment):
-        raise BootstrapError(
-            f'{config.data_dir} holds a member of another cluster: its token is "{stored}", not "{token}". '
-            f"Use a different --data-dir, --initial-cluster-token={stored}, or "
-            "--initial-cluster-state=existing"
         )
 
 

@@ -29,13 +29,13 @@ class ClusterFull(DiscoveryFailed):
 async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
     """Return the configuration with the discovered initial cluster, waiting indefinitely for it.
 
-    The configuration is returned unchanged if discovery is not configured or the member has a WAL.
+    The configuration is returned unchanged if discovery is not configured.
 
     Raises:
         ClusterFull: All members have already registered.
         DiscoveryFailed: The token does not exist or its size is not a number.
     """
-    if not (config.discovery or config.discovery_endpoints) or config.directory(world).has_log():
+    if not (config.discovery or config.discovery_endpoints):
         return config
     if config.discovery:
         service = V2Discovery(world, config.discovery, config.discovery_proxy)

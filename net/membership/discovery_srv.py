@@ -26,12 +26,12 @@ class DiscoveryFailed(Rejected):
 async def discover(world: World, config: MemberConfig) -> MemberConfig:
     """Return the configuration with the initial cluster from DNS.
 
-    The configuration is returned unchanged if ``discovery_srv`` is unset or the member has a WAL.
+    The configuration is returned unchanged if ``discovery_srv`` is unset.
 
     Raises:
         DiscoveryFailed: There are no SRV records, or none matches this member.
     """
-    if not config.discovery_srv or config.directory(world).has_log():
+    if not config.discovery_srv:
         return config
     members = await members_by_dns(world, config)
     if config.name not in members:

@@ -1,4 +1,4 @@
-"""Record that a member must not take part in its cluster again, and enforce that at every later start.
+"""Record that a member must not take part in its cluster again. ``core.start`` enforces that.
 
 A member learns four such facts only from its peers: its data is inconsistent with theirs, it has started
 before although its data directory is empty, it was removed, or it was superseded. If it only exited, its next
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from tercet.core.errors import InconsistentData, Rejected
 from tercet.core.members import MemberView
+from tercet.core.start import REMOVED, SUPERSEDED
 from tercet.core.stored_identity import Cause, Exclusion
 
 from ..common.safeguards import Safeguard
@@ -27,11 +28,6 @@ from ..config.member_config import MemberConfig
 from ..directory.data_directory import DataDirectory
 from ..world import World
 from .bootstrap import AlreadyStarted
-
-#: etcd's message, which scripts search the log for.
-REMOVED = "the member has been permanently removed from the cluster"
-
-SUPERSEDED = "the cluster was recovered or restored without it"
 
 
 class MemberRemoved(Rejected):
@@ -61,29 +57,17 @@ def stored_move(world: World, config: MemberConfig, member_id: int) -> Exclusion
     return exclusion if exclusion and exclusion.moved and exclusion.member_id == member_id else None
 
 
-def check_not_excluded(world: World, config: MemberConfig, member_id: int) -> None:
-    """Repeat the stored diagnosis, if there is one for the member that is about to start as ``member_id``.
-
-    Raises:
-        InconsistentData, AlreadyStarted, MemberRemoved: The diagnosis. Nothing was written.
-        Corruption: The record is unreadable.
-    """
-    if not Safeguard.STORED_DIAGNOSIS.is_enabled(world.environment):
-        return
-    exclusion = config.directory(world).identity().exclusion
-    if exclusion is None or exclusion.member_id != member_id:
-        return
+def error_of(exclusion: Exclusion, config: MemberConfig) -> Exception:
+    """Return the error that repeats a diagnosis, with the advice for this member."""
     match exclusion.cause:
-        case Cause.INCONSISTENT_DATA if exclusion.moved is None:
-            raise InconsistentData(f"{exclusion.message}; an earlier start has recorded this")
+        case Cause.INCONSISTENT_DATA:
+            return InconsistentData(f"{exclusion.message}; an earlier start has recorded this")
         case Cause.MISSING_DATA:
-            # The WAL is back if its volume was only not mounted, or if --wal-dir was wrong.
-            if not config.directory(world).has_log():
-                raise AlreadyStarted(member_id, exclusion.members)
+            return AlreadyStarted(exclusion.member_id, exclusion.members)
         case Cause.REMOVED:
-            raise removed_error(config)
-        case Cause.SUPERSEDED if Safeguard.STORED_SUCCESSOR.is_enabled(world.environment):
-            raise superseded_error(config)
+            return removed_error(config)
+        case Cause.SUPERSEDED:
+            return superseded_error(config)
 
 
 def removed_error(config: MemberConfig) -> MemberRemoved:

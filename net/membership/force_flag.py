@@ -34,35 +34,39 @@ from .bootstrap import BootstrapError
 from .survivors import RecoveryRejected, Survey, open_survivor
 
 
-async def force_once(world: World, config: MemberConfig, listeners: Listeners) -> str:
+async def force_recovery(world: World, config: MemberConfig, listeners: Listeners) -> str:
     """Make this member the only one and return "", or log and return why the flag has no effect.
 
-    Call it before the WAL is opened. Raises the errors of ``open_survivor``, after which the flag still
-    counts as unused. Raises ``BootstrapError`` if the member is at another address and finds a newer
-    survivor, after which the flag counts as used.
+    Raises the errors of ``open_survivor``, after which the flag still counts as unused. Raises
+    ``BootstrapError`` if the member is at another address and finds a newer survivor, after which the flag
+    counts as used.
     """
-    reason = ""
     try:
         with ExitStack() as resources:
-            if not config.directory(world).has_log():
-                raise RecoveryRejected("this member is new")
             await _force(world, config, listeners, resources)
     except RecoveryRejected as error:
-        reason = str(error)
-        message = "--force-new-cluster has no effect; remove it from the settings"
-        world.probe.log("warn", message, reason=reason)
+        return _ignore(world, config, str(error))
+    config.directory(world).update_identity(has_used_force_flag=True)
+    return ""
+
+
+def ignore_flag(world: World, config: MemberConfig, *, is_new: bool) -> str:
+    """Execute ``core.start.IgnoreForceFlag``, and return why the flag has no effect."""
+    was_used = (
+        "it was already set at the previous start, or the data was restored from a snapshot "
+        f"({Safeguard.FORCE_ONCE.override} skips this check)"
+    )
+    return _ignore(world, config, "this member is new" if is_new else was_used)
+
+
+def _ignore(world: World, config: MemberConfig, reason: str) -> str:
+    world.probe.log("warn", "--force-new-cluster has no effect; remove it from the settings", reason=reason)
     config.directory(world).update_identity(has_used_force_flag=True)
     return reason
 
 
 async def _force(world: World, config: MemberConfig, listeners: Listeners, resources: ExitStack) -> None:
     """Query the other members, then remove them. Raises ``RecoveryRejected`` if the flag has no effect."""
-    was_used = config.directory(world).identity().has_used_force_flag
-    if was_used and Safeguard.FORCE_ONCE.is_enabled(world.environment):
-        raise RecoveryRejected(
-            "it was already set at the previous start, or the data was restored from a snapshot "
-            f"({Safeguard.FORCE_ONCE.override} skips this check)"
-        )
     survivor = await open_survivor(world, config, resources)
     own = survivor.report
     survey = Survey([survivor])

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterator
-from typing import Final
 
 from tercet.core.etcd.membership import read_membership
 from tercet.core.etcd.restore import RestoreJob
@@ -24,13 +23,13 @@ from tercet.core.etcd.wal import (
     EtcdLog,
     MigrationError,
     convert,
-    is_etcd_log,
     is_new,
     padded_to,
     read_log,
     v2_store_at,
 )
 from tercet.core.raft.types import Entry
+from tercet.core.start import ImportStep
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
@@ -40,17 +39,12 @@ from ..storage.wal import Storage
 from ..world import World
 from .restore import write_backend
 
-_HEAD_BYTES: Final = 16
 
-
-async def adopt_etcd_directory(
-    world: World, data_dir: str, wal_dir: str, *, force_new_cluster: bool = False
-) -> None:
-    """Migrate the etcd data in ``data_dir``. Do nothing if there is none.
+async def import_etcd(world: World, directory: DataDirectory, step: ImportStep, *, will_force: bool) -> None:
+    """Execute ``core.start.ImportEtcd``.
 
     Args:
-        wal_dir: The WAL directory, both etcd's and the new one: ``--wal-dir``, or "" for the default.
-        force_new_cluster: The member will force a new cluster, so the log may end before the database
+        will_force: The member will force a new cluster, so the log may end before the database
             (``etcdctl backup --with-v3`` omits entries).
 
     Raises:
@@ -59,41 +53,38 @@ async def adopt_etcd_directory(
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """
-    directory = DataDirectory(world, data_dir, wal_dir)
-    database = directory.etcd_database
-    disk = world.disk
-    if not directory.has_etcd_database():
-        return
-    segments = _etcd_segments(world, directory)
-    if directory.has_backend():
-        # An earlier start has crashed before its last step, or an operator has moved etcd's segments back
-        # for a rollback. In that case, etcd may be using the database.
-        is_rolled_back = any(posixpath.dirname(path) != directory.imported_wal for path in segments)
-        if not is_rolled_back:
-            world.probe.log(
-                "warn", "ignoring an etcd database because this member already has data; if it is a backup, "
-                "use `tercetutl snapshot restore`", moved_to=directory.imported_database,
-            )  # fmt: skip
+    match step:
+        case ImportStep.TAKE_RESTORED_LOG:
+            world.disk.rename(directory.default_wal, directory.imported_wal)
+            world.disk.sync_dir(directory.member)
+        case ImportStep.CONVERT:
+            await _convert(world, directory, will_force=will_force)
             _retire_database(world, directory)
-        return
-    if not segments:
-        return
+        case ImportStep.RETIRE_DATABASE:
+            _retire_database(world, directory)
 
+
+async def _convert(world: World, directory: DataDirectory, *, will_force: bool) -> None:
+    """Read etcd's files under its lock, and write a backend and a WAL."""
+    disk = world.disk
+    database = directory.etcd_database
+    # A crash may have left some segments in each directory, or one in both.
+    paths = (*directory.etcd_segments(directory.imported_wal), *directory.etcd_segments(directory.wal))
+    segments = {posixpath.basename(path): path for path in paths}
     try:
         lock = disk.lock(database)  # a running etcd holds this lock
     except BlockingIOError:
-        raise MigrationError(f"etcd is still running on {data_dir}") from None
+        raise MigrationError(f"etcd is still running on {directory.data_dir}") from None
     file = disk.open(database)
     try:
-        log = read_log((posixpath.basename(path), disk.read(path)) for path in segments)
+        log = read_log((name, disk.read(segments[name])) for name in sorted(segments))
         source = Import(file.read_at, file.size())
-        if force_new_cluster:
+        if will_force:
             log = padded_to(log, source.state().applied_index)
         await _migrate(world, directory, log, source)
     finally:
         file.close()
         lock.release()
-    _retire_database(world, directory)
 
 
 def _retire_database(world: World, directory: DataDirectory) -> None:
@@ -103,21 +94,6 @@ def _retire_database(world: World, directory: DataDirectory) -> None:
     world.disk.rename(directory.etcd_database, directory.imported_database)
     world.disk.sync_dir(directory.snap)
     directory.write_placeholder()
-
-
-def _etcd_segments(world: World, directory: DataDirectory) -> list[str]:
-    """Return etcd's WAL segments in order, including those already moved."""
-    paths = (*directory.segments(directory.wal), *directory.segments(directory.imported_wal))
-    paths_by_name = {posixpath.basename(path): path for path in paths if _is_etcd_segment(world, path)}
-    return [paths_by_name[name] for name in sorted(paths_by_name)]
-
-
-def _is_etcd_segment(world: World, path: str) -> bool:
-    file = world.disk.open(path)
-    try:
-        return is_etcd_log(file.read_at(0, _HEAD_BYTES))
-    finally:
-        file.close()
 
 
 async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source: Import) -> None:
@@ -133,15 +109,14 @@ async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source:
     disk = world.disk
 
     # Stage the backend.
-    for leftover in (staged, f"{staged}-lock"):
-        if disk.exists(leftover):
-            disk.remove(leftover)
+    _remove_earlier_attempt(world, directory)
     v2_store = _migrated_v2_store(world, directory, log, source, index)
     # etcd does not record every entry in the applied index, so only a log that ends there shows a restore.
     is_snapshot = is_new(log, index) and not entries
     machines = machine_rows_of(source)
     job = RestoreJob(source, members, index, term, v2_store, machines=machines, is_snapshot=is_snapshot)
     await write_backend(world, staged, job)
+    disk.sync_dir(directory.member)
     world.probe.point("adopt.staged")
 
     # Replace etcd's WAL with one that continues after the backend.
@@ -197,17 +172,36 @@ def _snap_files(world: World, directory: DataDirectory) -> Iterator[bytes]:
             yield world.disk.read(posixpath.join(directory.snap, name))
 
 
-def _move_etcd_wal_aside(world: World, directory: DataDirectory) -> None:
-    """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
+def _remove_earlier_attempt(world: World, directory: DataDirectory) -> None:
+    """Delete what an interrupted import has written. The WAL goes first: the backend marks it as unused."""
     disk = world.disk
-    wal_dir = directory.wal
-    etcd_dir = directory.imported_wal
-    disk.make_dirs(etcd_dir)
-    for name in disk.list(wal_dir):
-        path = posixpath.join(wal_dir, name)
-        if name.endswith(".wal") and not _is_etcd_segment(world, path):
+    etcd_segments = directory.etcd_segments(directory.wal)
+    own_segments = [path for path in directory.segments(directory.wal) if path not in etcd_segments]
+    for path in own_segments:
+        disk.remove(path)
+    if own_segments:
+        disk.sync_dir(directory.wal)
+    for leftover in (directory.staged_backend, f"{directory.staged_backend}-lock"):
+        if disk.exists(leftover):
+            disk.remove(leftover)
+
+
+def _move_etcd_wal_aside(world: World, directory: DataDirectory) -> None:
+    """Move etcd's WAL to ``imported_wal``. A crash may duplicate a file, but loses none."""
+    disk = world.disk
+    disk.make_dirs(directory.imported_wal)
+    if not disk.exists(directory.wal):
+        return
+    if directory.wal_dir:  # it may be on another file system, and have other files, such as lost+found
+        for path in directory.etcd_segments(directory.wal):
+            disk.write_atomic(
+                posixpath.join(directory.imported_wal, posixpath.basename(path)), disk.read(path)
+            )
             disk.remove(path)
-        elif path != directory.wal_lock:
-            disk.rename(path, posixpath.join(etcd_dir, name))
-    disk.sync_dir(etcd_dir)  # first, so that a crash may duplicate a file but never lose it
-    disk.sync_dir(wal_dir)
+    else:
+        for name in disk.list(directory.wal):
+            path = posixpath.join(directory.wal, name)
+            if path != directory.wal_lock:
+                disk.rename(path, posixpath.join(directory.imported_wal, name))
+        disk.sync_dir(directory.imported_wal)
+    disk.sync_dir(directory.wal)

@@ -22,9 +22,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.lifecycle import has_address
 from tercet.core.members import MemberView
 
-from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig, cluster_id, member_id
-from ..directory.data_directory import DataDirectory
 from ..world import Change, DiskFile, World
 from .url_compare import same_urls
 
@@ -64,22 +62,6 @@ class RestoreOptions:
             initial_cluster=self.initial_cluster,
             initial_cluster_token=self.initial_cluster_token,
             initial_advertise_peer_urls=self.initial_advertise_peer_urls,
-        )
-
-
-def check_restored(world: World, data_dir: str) -> None:
-    """Raise ``RestoreError`` if the directory holds an incomplete restore."""
-    if not Safeguard.INCOMPLETE_RESTORE.is_enabled(world.environment):
-        return
-    directory = DataDirectory(world, data_dir)
-    if directory.has_only_placeholder():
-        raise RestoreError(
-            f"{data_dir} has only a copy of the placeholder member/snap/db, which holds no data: move it "
-            "aside and restore a snapshot or member/backend"
-        )
-    if directory.identity().is_restoring:
-        raise RestoreError(
-            f"the snapshot restore into {data_dir} is incomplete: move it aside and restore again"
         )
 
 

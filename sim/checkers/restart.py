@@ -23,7 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied, SnapshotInstalled
-from tercet.net.membership.bootstrap import plan_start
+from tercet.net.membership.bootstrap import plan_restart
 from tercet.net.startup.recovery import RecoveredState, recover
 from tercet.net.storage.committer import Committer
 
@@ -96,12 +96,15 @@ def recovered_copy(
         host.disk.rng = rng
         host.disk.power_cut("tear" if rng.random() < _TORN_RATE else None)
     world = sim.world_for(host.name)
-    # Without a WAL, the member must not ask its peers. The classes of its next release are irrelevant here.
-    config = replace(member.config, initial_cluster_problem="it has no WAL", machines=())
+    config = replace(member.config, machines=())  # the classes of its next release are irrelevant here
 
     async def start() -> RecoveredState:
-        config.directory(world).check_format()
-        return await recover(world, config, await plan_start(world, config), resources)
+        directory = config.directory(world)
+        directory.check_format()
+        identity = directory.log_identity()
+        if identity is None:
+            raise ValueError("it has no WAL")
+        return await recover(world, config, plan_restart(config, identity), resources)
 
     with ExitStack() as resources:
         resources.callback(host.disk.wipe)  # the garbage collector rarely runs during a simulation

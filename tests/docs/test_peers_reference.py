@@ -12,6 +12,7 @@ MESSAGE_TABLES = PAGE.partition("## Find your message")[2].partition("\n## ")[0]
 SOURCES = [
     ROOT / "core/lifecycle.py",
     ROOT / "core/repair.py",
+    ROOT / "core/start.py",
     ROOT / "net/membership/exclusion.py",
     *sorted((ROOT / "net/membership/lifecycle").glob("*.py")),
 ]

@@ -18,10 +18,10 @@ from tercet.core.etcd.wal import MigrationError, read_log
 from tercet.core.wal import Identity
 from tercet.net.real.launch import TERCET
 from tercet.net.real.world import real_world
-from tercet.net.startup.migrate import adopt_etcd_directory
 from tercet.net.storage.wal import Storage
 
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, Member, wait_until
+from tests.support.net.startup.imports import import_etcd_data
 
 pytestmark = pytest.mark.costly
 
@@ -84,7 +84,7 @@ def imported(member: Member) -> Members:
     etcd_log = read_log((path.name, path.read_bytes()) for path in sorted(copy.glob("member/wal/*.wal")))
 
     async def run() -> Members:
-        await adopt_etcd_directory(world, str(copy), f"{copy}/member/wal")
+        await import_etcd_data(world, str(copy))
         storage, log = await Storage.open(world, str(copy), Identity(etcd_log.cluster_id, etcd_log.member_id))
         storage.close()
         with closing(world.disk.open_backend(f"{copy}/member/backend")) as backend:
@@ -226,5 +226,5 @@ def test_directory_without_its_snap_files_is_rejected_untouched(restored: Cluste
     before = {path: path.stat().st_mtime_ns for path in second.data_dir.rglob("*")}
     world = real_world("import")
     with pytest.raises(MigrationError, match="cannot determine etcd's members"):
-        trio.run(adopt_etcd_directory, world, str(second.data_dir), f"{second.data_dir}/member/wal")
+        trio.run(import_etcd_data, world, str(second.data_dir))
     assert {path: path.stat().st_mtime_ns for path in second.data_dir.rglob("*")} == before

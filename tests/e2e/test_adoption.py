@@ -16,12 +16,12 @@ from tercet.core.backend_schema import load_machine
 from tercet.core.etcd.wal import read_log
 from tercet.core.wal import Identity
 from tercet.net.directory.data_directory import PLACEHOLDER
-from tercet.net.startup.migrate import adopt_etcd_directory
 from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.net.startup.imports import import_etcd_data
 from tests.support.plugins.tiers import nightly
 
 pytestmark = [pytest.mark.needs("etcd", "etcdctl"), pytest.mark.costly]
@@ -160,7 +160,7 @@ class Adoption:
             world.disk.write_atomic(path, data)
 
     async def adopt(self, world: World) -> None:
-        await adopt_etcd_directory(world, "/data", "/data/member/wal")
+        await import_etcd_data(world, "/data")
 
     async def read(self, world: World) -> None:
         """Record the state that a member would start from: backend key count and log entries."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 import pytest
@@ -13,7 +12,7 @@ import tercet
 from tercet.core.wire.proto import traffic_pb2
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import http_request
-from tercet.net.membership.bootstrap import AlreadyStarted, plan_start
+from tercet.net.membership.bootstrap import AlreadyStarted, plan_first_start
 from tercet.net.server.console.local_state import confirm_state
 from tercet.net.server.traffic.monitor import TOP_PATH
 from tercet.net.statemachine.classes.definition import definition_of
@@ -131,7 +130,7 @@ async def transfer_at_shutdown(sim: SimWorld, cluster: Cluster, follower: str) -
 
 async def start_after_data_loss(sim: SimWorld, cluster: Cluster, follower: str) -> None:
     with pytest.raises(AlreadyStarted):
-        await plan_start(sim.world_for(follower), replace(cluster.config(follower), wal_dir="/empty"))
+        await plan_first_start(sim.world_for(follower), cluster.config(follower))
 
 
 @pytest.mark.parametrize(

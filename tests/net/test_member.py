@@ -17,7 +17,7 @@ from tercet.net.client.rpc import RequestTimedOut, RpcClient, Unreachable
 from tercet.net.config.command_line import parse
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
-from tercet.net.membership.bootstrap import AlreadyStarted, BootstrapError, plan_start
+from tercet.net.membership.bootstrap import AlreadyStarted, BootstrapError, plan_first_start
 from tercet.net.real.world import real_world
 from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
@@ -192,7 +192,7 @@ def test_member_with_wiped_data_and_an_outdated_initial_cluster_reports_the_lost
             initial_cluster={**current.initial_cluster, "n4": ("http://n4:2380",)},
         )
         with pytest.raises(AlreadyStarted):
-            await plan_start(sim.world_for("n1"), outdated)
+            await plan_first_start(sim.world_for("n1"), outdated)
 
     in_cluster(test)
 

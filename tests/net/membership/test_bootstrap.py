@@ -10,9 +10,8 @@ import pytest
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.member import run_member
-from tercet.net.membership.bootstrap import plan_start
+from tercet.net.membership.bootstrap import BootstrapError, plan_first_start
 from tercet.net.startup.recovery import recover
-from tercet.net.startup.restore import RestoreError, check_restored
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -70,31 +69,22 @@ def test_restart_does_not_take_the_placeholder_for_a_database_of_etcd() -> None:
 def test_discovery_token_is_not_stored_as_the_cluster_token(config: MemberConfig) -> None:
     async def test(world: World) -> None:
         with ExitStack() as resources:
-            start = await plan_start(world, MemberConfig(data_dir="/data"))
+            start = await plan_first_start(world, MemberConfig(data_dir="/data"))
             await recover(world, replace(config, data_dir="/data"), start, resources)
         assert DataDirectory(world, "/data").identity().token is None
 
     run_in_world(test)
 
 
-def test_backup_that_is_copied_over_the_placeholder_is_kept_and_reported() -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        sim.world_for("n1").disk.write_atomic("/data/member/snap/db", bytes(8192))
-        await sim.sleep(0.1)
-        await reboot(sim, "n1")
-        assert sim.world_for("n1").disk.read("/data/member/snap/db.etcd") == bytes(8192)
-        assert any("ignoring an etcd database" in line[2] for line in sim.host("n1").lines)
-
-    in_unchecked_cluster(test, members=1)
-
-
 def test_member_does_not_start_on_a_copy_of_the_placeholder() -> None:
     async def test(world: World) -> None:
         DataDirectory(world, "/data").write_placeholder()
-        check_restored(world, "/data")  # as after a crash of the first start
+        assert (
+            not DataDirectory(world, "/data").inspect().has_only_placeholder
+        )  # as after a crash of the first start
         world.disk.make_dirs("/copy/member/snap")
         world.disk.write_atomic("/copy/member/snap/db", world.disk.read("/data/member/snap/db"))
-        with pytest.raises(RestoreError, match="holds no data"):
+        with pytest.raises(BootstrapError, match="holds no data"):
             await run_member(world, MemberConfig(data_dir="/copy"))
 
     run_in_world(test)

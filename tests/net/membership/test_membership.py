@@ -17,7 +17,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.raw_watch import RawWatch
 from tercet.net.client.rpc import RpcClient
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.membership.bootstrap import plan_start
+from tercet.net.membership.bootstrap import plan_first_start
 from tercet.net.replica.replica import Replica
 from tercet.net.startup.recovery import BootstrapResult
 from tercet.net.world import World
@@ -114,7 +114,7 @@ def test_joining_member_waits_for_slow_peer() -> None:
     found: list[BootstrapResult] = []
 
     async def begin(world: World) -> None:
-        found.append(await plan_start(world, config))
+        found.append(await plan_first_start(world, config))
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:

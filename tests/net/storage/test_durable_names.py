@@ -30,7 +30,6 @@ from tercet.net.cli.ctl_v2.backup import backup
 from tercet.net.real.disk import RealDisk
 from tercet.net.real.part_file import PartFile
 from tercet.net.real.world import real_world
-from tercet.net.startup.migrate import adopt_etcd_directory
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.storage.wal import Storage, StorageFailed
 from tercet.net.tls.commands import certs
@@ -40,6 +39,7 @@ from tercet.sim.simulation import Simulation
 from tercet.sim.world.journal import MODELS, Model
 from tercet.sim.world.world import Program, SimWorld
 
+from tests.support.net.startup.imports import import_etcd_data
 from tests.support.sweep import Step, sweep
 
 
@@ -188,15 +188,16 @@ def test_vote_survives_a_power_cut_after_an_interrupted_first_start() -> None:
     interrupt_and_repeat(nothing, vote, check, steps_min=10)
 
 
-def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
+@pytest.mark.parametrize(("restored_wal", "wal"), [("", ""), ("/wal", "/wal"), ("", "/wal")])
+def test_migration_survives_a_power_cut_after_an_interrupted_attempt(restored_wal: str, wal: str) -> None:
     snapshot = empty_snapshot()
 
     async def create_etcd_directory(world: World) -> None:
         world.disk.write_atomic("/snapshot.db", snapshot)
-        await restore(world, "/snapshot.db", RestoreOptions(data_dir="/data"))
+        await restore(world, "/snapshot.db", RestoreOptions(data_dir="/data", wal_dir=restored_wal))
 
     async def migrate(world: World) -> None:
-        await adopt_etcd_directory(world, "/data", "/data/member/wal")
+        await import_etcd_data(world, "/data", wal)
 
     async def check(world: World) -> None:
         await migrate(world)

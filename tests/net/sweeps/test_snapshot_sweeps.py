@@ -17,7 +17,8 @@ from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import Compacted
 from tercet.net.client.snapshot_download import download_snapshot
 from tercet.net.common.exception_groups import only_leaf
-from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
+from tercet.net.membership.bootstrap import BootstrapError
+from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.storage.wal import StorageFailed
 from tercet.net.world import World
 
@@ -241,7 +242,7 @@ def test_restored_member_has_all_data_or_does_not_start(operation: str) -> None:
         env.cluster.start_one("n1")
         await env.sim.sleep(0.3)
         if env.sim.failures and not restored.is_set():
-            assert isinstance(env.sim.failures.pop()[2], RestoreError)
+            assert isinstance(env.sim.failures.pop()[2], BootstrapError)
         else:
             async with env.client_of("n1") as client:
                 assert await contents(client) == expected

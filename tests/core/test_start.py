@@ -1,0 +1,255 @@
+"""``core.start``: its invariants hold for every combination of stored state and settings."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+from msgspec.structs import replace
+
+from tercet.core.data_paths import DataPaths
+from tercet.core.incarnation import NO_INCARNATION
+from tercet.core.members import MemberView
+from tercet.core.repair import StoredVoter
+from tercet.core.start import (
+    REMOVED,
+    SUPERSEDED,
+    AwaitRestart,
+    Bootstrap,
+    Done,
+    EtcdFiles,
+    Exclude,
+    FindPlace,
+    ForceRecovery,
+    IgnoreForceFlag,
+    ImportEtcd,
+    ImportStep,
+    Outcome,
+    Refuse,
+    Rejoin,
+    Repair,
+    RepeatDiagnosis,
+    ReportDamage,
+    Restart,
+    Settings,
+    Start,
+    Stored,
+    decide_exit,
+    decide_start,
+    find_exclusion,
+)
+from tercet.core.stored_identity import Cause, Exclusion, Join, Stage, StoredIdentity
+from tercet.core.wal import Identity
+
+OWN = 7
+URL = "http://n1:2380"
+NEW_URL = "http://moved:2380"
+LOG = Identity(1, OWN)
+PATHS = DataPaths("/data", "/wal")
+BOTH = (False, True)
+
+MOVE = Exclusion(OWN, Cause.INCONSISTENT_DATA, "moved", (MemberView(OWN, "n1", (NEW_URL,), (), False),))
+EXCLUSIONS = (None, MOVE, Exclusion(8, Cause.REMOVED, ""), *(Exclusion(OWN, cause, "") for cause in Cause))
+JOINS = (None, Join(8, Stage.EMPTY), *(Join(OWN, stage) for stage in Stage))
+VOTER = StoredVoter(1, OWN, NO_INCARNATION)
+REQUESTER = replace(VOTER, damage="a bad page", requester_url=URL)
+VOTERS = (None, VOTER, REQUESTER, replace(REQUESTER, requester_url=NEW_URL))
+ETCD_FILES = [
+    EtcdFiles(**dict(zip(EtcdFiles.__struct_fields__, values, strict=True)))
+    for values in product(BOTH, repeat=len(EtcdFiles.__struct_fields__))
+]
+SETTINGS = [
+    Settings(url=URL, has_peers=has_peers, is_new=is_new, token=token, has_force_flag=force)
+    for has_peers, is_new, token, force in product(BOTH, BOTH, ("", "other"), BOTH)
+]
+RESTARTABLE = Stored(paths=PATHS, has_backend=True, has_log=True, log=LOG)
+
+
+def directories():
+    """Yield the states that ``inspect`` can return. Those of an import have only a few identities."""
+    identities = [
+        StoredIdentity(token="first", exclusion=exclusion, join=join, has_used_force_flag=was_used)
+        for exclusion, join, was_used in product(EXCLUSIONS, JOINS, BOTH)
+    ]
+    for has_backend, has_log, has_kept_copy, damage in product(BOTH, BOTH, BOTH, ("", "a bad page")):
+        files = Stored(
+            paths=PATHS, has_backend=has_backend, has_log=has_log, has_kept_copy=has_kept_copy, damage=damage
+        )
+        native = replace(files, log=LOG if has_log else None)
+        for identity, voter in product(identities, VOTERS):
+            yield replace(native, identity=identity, voter=voter)
+        for identity in (StoredIdentity(), StoredIdentity(join=Join(OWN, Stage.EMPTY))):
+            yield from (replace(files, identity=identity, etcd=etcd) for etcd in ETCD_FILES)
+            yield replace(native, identity=identity, has_other_log=True)
+            yield replace(native, identity=identity, has_only_placeholder=True)
+            yield replace(native, identity=replace(identity, is_restoring=True))
+
+
+@pytest.fixture(scope="module")
+def starts():
+    return [
+        (stored, settings, decide_start(stored, settings))
+        for stored in directories()
+        for settings in SETTINGS
+    ]
+
+
+def of_kind(starts, *kinds):
+    selected = [start for start in starts if isinstance(start[2], kinds)]
+    assert selected
+    return selected
+
+
+def is_disposable(stored, settings):
+    """Return whether the log is that of an unfinished join, in which the node has acknowledged nothing."""
+    return settings.has_peers and stored.identity.stage_of(OWN) in (Stage.EMPTY, Stage.EVICTED)
+
+
+def test_every_decision_is_reached(starts):
+    assert {type(decision) for _, _, decision in starts} == set(Start.__args__)
+    assert {decision.step for _, _, decision in of_kind(starts, ImportEtcd)} == set(ImportStep)
+
+
+def test_excluded_data_never_votes(starts):
+    for stored, settings, _ in of_kind(starts, Restart, ForceRecovery):
+        exclusion = stored.identity.exclusion
+        if exclusion is not None and exclusion.member_id == OWN:
+            # The first has its WAL back. The second waits in ``lifecycle.decide_restart``.
+            assert exclusion.cause == Cause.MISSING_DATA or (exclusion == MOVE and settings.has_peers)
+    for stored, settings, _ in of_kind(starts, Bootstrap):
+        exclusion = stored.identity.exclusion
+        is_own = exclusion is not None and exclusion.member_id == OWN
+        assert find_exclusion(stored, settings, OWN) == (exclusion if is_own else None)
+
+
+def test_moved_data_starts_with_etcds_flags_only_at_its_new_address():
+    stored = replace(RESTARTABLE, identity=StoredIdentity(exclusion=MOVE))
+    assert decide_start(stored, Settings(url=URL)) == RepeatDiagnosis(MOVE)
+    assert decide_start(stored, Settings(url=NEW_URL)) == Restart(LOG)
+
+
+def test_member_never_founds_or_joins_beside_data_that_it_has_not_used(starts):
+    for stored, settings, decision in of_kind(starts, FindPlace, Bootstrap):
+        assert not (stored.has_backend or stored.has_log) or (
+            stored.has_log and is_disposable(stored, settings)
+        )
+        may_found = not decision.objection if isinstance(decision, FindPlace) else settings.is_new
+        assert not (may_found and stored.has_kept_copy)
+        assert not (may_found and not settings.is_new)
+
+
+def test_member_never_runs_beside_a_restore_another_log_or_damage(starts):
+    for stored, _, _ in of_kind(starts, FindPlace, Bootstrap, Restart, ForceRecovery, IgnoreForceFlag):
+        assert stored.etcd is None
+        assert not (stored.has_other_log or stored.has_only_placeholder or stored.identity.is_restoring)
+        assert not stored.damage
+
+
+def test_import_never_replaces_a_backend_or_a_log_that_it_has_not_written(starts):
+    for stored, _, decision in of_kind(starts, ImportEtcd):
+        etcd = stored.etcd
+        has_begun = etcd.has_imported_log and not etcd.has_imported_database
+        if decision.step is ImportStep.RETIRE_DATABASE:
+            assert stored.has_backend and has_begun and not etcd.has_log
+        else:
+            assert not stored.has_backend
+            assert not stored.has_log or (has_begun and etcd.has_staged_backend)
+
+
+def test_only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):
+    for stored, settings, decision in of_kind(starts, Repair):
+        assert settings.has_peers and decision.voter == stored.voter
+        if decision.is_removed:
+            assert stored.identity.exclusion.cause == Cause.REMOVED and stored.voter == REQUESTER
+        else:
+            assert stored.damage and stored.identity.exclusion is None
+    for stored, _, _ in of_kind(starts, ReportDamage):
+        assert stored.damage
+
+
+def test_force_flag_takes_effect_once_and_is_never_dropped(starts):
+    for stored, settings, _ in of_kind(starts, ForceRecovery):
+        assert settings.has_force_flag and not stored.identity.has_used_force_flag
+        assert stored.has_log and not is_disposable(stored, settings)
+    for _, settings, _ in of_kind(starts, FindPlace, Bootstrap, Restart):
+        assert not settings.has_force_flag
+
+
+def test_intact_data_restarts_unless_the_flags_ask_for_another_cluster(starts):
+    for stored, settings, decision in starts:
+        is_plain = replace(stored, identity=StoredIdentity(), voter=None, has_kept_copy=False) == RESTARTABLE
+        identity = stored.identity
+        if is_plain and identity == StoredIdentity(token="first") and not settings.has_force_flag:
+            is_other_cluster = settings.token and settings.is_new and not settings.has_peers
+            assert isinstance(decision, Refuse) if is_other_cluster else decision == Restart(LOG)
+
+
+def test_node_that_has_been_a_member_does_not_found():
+    settings = Settings(url=URL, has_peers=True)
+    assert decide_start(Stored(paths=PATHS), settings) == FindPlace("")
+    assert decide_start(Stored(paths=PATHS), replace(settings, has_seen_cluster=True)).objection
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "stored", "flags", "decision"),
+    [
+        ("incomplete_restore", Stored(paths=PATHS, has_only_placeholder=True), {}, Bootstrap()),
+        ("seen_cluster", Stored(paths=PATHS, has_kept_copy=True), {}, Bootstrap()),
+        ("seen_cluster", Stored(paths=PATHS, has_kept_copy=True), {"has_peers": True}, FindPlace("")),
+        ("cluster_token", StoredIdentity(token="first"), {"token": "other"}, Restart(LOG)),
+        ("stored_diagnosis", StoredIdentity(exclusion=Exclusion(OWN, Cause.REMOVED, "")), {}, Restart(LOG)),
+        (
+            "stored_successor",
+            StoredIdentity(exclusion=Exclusion(OWN, Cause.SUPERSEDED, "")),
+            {},
+            Restart(LOG),
+        ),
+        ("force_once", StoredIdentity(has_used_force_flag=True), {"has_force_flag": True}, ForceRecovery()),
+    ],
+)
+def test_disabled_safeguard_lets_the_start_continue(safeguard, stored, flags, decision):
+    if isinstance(stored, StoredIdentity):
+        stored = replace(RESTARTABLE, identity=stored)
+    assert decide_start(stored, Settings(url=URL, **flags)) != decision
+    assert decide_start(stored, Settings(url=URL, **flags, **{safeguard: False})) == decision
+
+
+# The exit.
+
+REMOVAL = Exclusion(OWN, Cause.REMOVED, REMOVED)
+FINAL = {"is_removed": True, "is_removal_final": True}
+APPLIED = {"is_removed": True, "has_applied_removal": True}
+LEARNER = replace(RESTARTABLE, identity=StoredIdentity(join=Join(OWN, Stage.LEARNER)))
+
+
+@pytest.mark.parametrize(
+    ("stored", "outcome", "decision"),
+    [
+        (RESTARTABLE, {}, Done()),
+        (replace(RESTARTABLE, voter=REQUESTER), {}, Done()),
+        (LEARNER, {"inconsistency": "x", **FINAL}, Exclude(Exclusion(OWN, Cause.INCONSISTENT_DATA, "x"))),
+        (LEARNER, {"is_superseded": True, **FINAL}, Exclude(Exclusion(OWN, Cause.SUPERSEDED, SUPERSEDED))),
+        (RESTARTABLE, APPLIED, Done()),
+        (RESTARTABLE, FINAL, Exclude(REMOVAL)),
+        (replace(RESTARTABLE, voter=VOTERS[-1]), FINAL, Exclude(REMOVAL)),
+        (replace(RESTARTABLE, voter=REQUESTER), APPLIED, AwaitRestart("a bad page", None)),
+        (replace(RESTARTABLE, voter=REQUESTER), FINAL, AwaitRestart("a bad page", REMOVAL)),
+        (LEARNER, {"is_removed": True}, Done()),
+        (LEARNER, APPLIED, Rejoin()),
+        (LEARNER, FINAL, Rejoin()),
+    ],
+)
+def test_exit_stores_what_the_next_start_needs(stored, outcome, decision):
+    settings = Settings(url=URL, has_peers=True)
+    assert decide_exit(stored, settings, Outcome(member_id=OWN, **outcome)) == decision
+    match decision:
+        case Exclude(exclusion):
+            changes, expected = {"exclusion": exclusion}, RepeatDiagnosis
+        case AwaitRestart(_, Exclusion() as exclusion):
+            changes, expected = {"exclusion": exclusion}, Repair
+        case Rejoin():
+            changes, expected = {"join": Join(OWN, Stage.EVICTED)}, FindPlace
+        case _:
+            changes, expected = {}, Restart
+    after = replace(stored, identity=replace(stored.identity, **changes))
+    assert isinstance(decide_start(after, settings), expected)
