@@ -203,8 +203,11 @@ class DataDirectory(DataPaths):
 
     def has_etcd_database(self) -> bool:
         """Return whether ``etcd_database`` exists and is not the placeholder."""
-        path = self.etcd_database
-        return self._disk.exists(path) and self._head(path, len(PLACEHOLDER)) != PLACEHOLDER
+        if not self._disk.exists(self.etcd_database):
+            return False
+        # The size decides, because a damaged placeholder must not stop a member. A database has whole pages.
+        with closing(self._disk.open(self.etcd_database, read_only=True)) as file:
+            return file.size() > len(PLACEHOLDER)
 
     def has_only_placeholder(self) -> bool:
         """Return whether the placeholder was copied into an empty directory, as a failing etcdutl does."""

@@ -14,6 +14,7 @@ SOURCES = [
     ROOT / "core/repair.py",
     ROOT / "core/start.py",
     ROOT / "net/membership/exclusion.py",
+    ROOT / "net/membership/starting.py",
     *sorted((ROOT / "net/membership/lifecycle").glob("*.py")),
 ]
 

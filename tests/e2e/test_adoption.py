@@ -55,7 +55,7 @@ def test_separate_wal_dir_is_adopted_in_place(tmp_path: Path) -> None:
             cluster.etcdctl("put", "from", value)
             cluster.members[0].stop(signal.SIGKILL)
     assert not (tmp_path / "n1" / "member" / "wal").exists()
-    assert list((tmp_path / "log").glob("*.wal")) and list((tmp_path / "log.etcd").glob("*.wal"))
+    assert list((tmp_path / "log").glob("*.wal")) and list(tmp_path.glob("*/member/wal.etcd/*.wal"))
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

@@ -196,7 +196,10 @@ def test_node_without_a_members_certificate_cannot_join_and_says_why(site: Site)
     for name in "bc":
         errors = Path(f"{name}.err").read_text
         wait_until(
-            errors, lambda errors=errors: re.search("cannot reach a at [^;]*; [^;]* use TLS", errors())
+            errors,
+            lambda errors=errors: re.search(
+                "cannot reach a at [^;]*; [^;]* (use TLS|or certificates)", errors()
+            ),
         )
         del site.peers[name]
     site.check()

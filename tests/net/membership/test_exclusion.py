@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tercet.core.errors import InconsistentData
 from tercet.net.membership.bootstrap import AlreadyStarted
 from tercet.net.membership.recovery_hints import recovery_steps
+from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot, take_failure
+from tests.support.net.startup.disasters import (
+    get,
+    in_unchecked_cluster,
+    put,
+    reboot,
+    take_failure,
+)
 
 pytestmark = pytest.mark.costly
 
@@ -69,10 +78,20 @@ def test_member_that_has_lost_an_acknowledged_write_never_votes_again(
 def test_record_of_missing_data_ends_when_the_wal_is_back() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")
-        cluster.reconfigure("n1", wal_dir="/not-mounted")
-        await reboot(sim, "n1")
+
+        async def move(old: str, new: str, world: World) -> None:
+            for name in ("backend", "wal"):
+                world.disk.rename(f"{old}/{name}", f"{new}/{name}")
+            world.disk.sync_dir(old)
+            world.disk.sync_dir(new)
+
+        member = sim.programs["n1"]
+        sim.kill("n1")
+        await sim.start("n1", partial(move, "/data/member", "/data")).done.wait()
+        await sim.start("n1", member).done.wait()
         assert isinstance(take_failure(sim, "n1"), AlreadyStarted)
-        cluster.reconfigure("n1", wal_dir="")
+        await sim.start("n1", partial(move, "/data", "/data/member")).done.wait()
+        sim.start("n1", member)
         await reboot(sim, "n1")
         assert await get(cluster, "n1") == b"value"
 

@@ -102,6 +102,13 @@ async def test_wal_directory_that_would_hide_the_wal_is_refused(site):
     assert await site.order("wal") is None
 
 
+async def test_damaged_placeholder_is_no_database(site):
+    await site.back_up_and_delete("")
+    with open("data/member/snap/db", "r+b") as placeholder:  # noqa: ASYNC230
+        placeholder.write(bytes(8))
+    assert await site.order("") is None
+
+
 @pytest.mark.parametrize("keeps", ["backend", "wal", "nothing"])
 async def test_backup_that_is_copied_into_the_directory_is_refused(site, keeps):
     await site.back_up_and_delete("")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 
 from tercet.core.etcd.data_dir import restored_buckets
 from tercet.core.force_new_cluster import force_new_cluster
 from tercet.core.raft.types import Entry, HardState
-from tercet.core.stored_identity import StoredIdentity
 from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.choices import OPENING_RUNS
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
@@ -18,9 +18,12 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.cluster_connector import ClusterConnector
 from tercet.net.client.rpc.connector import Connector
 from tercet.net.client.rpc.lease import KeepAlive
-from tercet.net.membership import auto_promote, force_flag, survivors
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.membership import auto_promote, starting, survivors
+from tercet.net.membership.starting import start_settings
 from tercet.net.peers.transport import Peer, Peers, _Route
 from tercet.net.startup import restore
+from tercet.net.world import World
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 
 from tests.support.plans import seeded_plan
@@ -104,11 +107,15 @@ def ignore_bump(source: Any, members: Any, _bump: int) -> Any:
 
 
 #: By the promise that it breaks: the runbook, and the attribute that a bug replaces.
+def force_every_time(world: World, config: MemberConfig) -> object:
+    return msgspec.structs.replace(start_settings(world, config), force_once=False)
+
+
 BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
     "recovery keeps acknowledged writes": ("recover", survivors, "force_new_cluster", keep_only_committed),
     "recovery leaves one member": ("recover", survivors, "force_new_cluster", ignore_uncommitted_changes),
     "needless recovery is rejected": ("recover", survivors.Survey, "check", do_nothing),
-    "a new cluster is forced once": ("recover", force_flag, "read_identity", lambda *_: StoredIdentity()),
+    "a new cluster is forced once": ("recover", starting, "start_settings", force_every_time),
     "a client follows a recovery": ("recover", ClusterConnector, "_reaches_leader", always_reaches_leader),
     "a recovery ends a lease": ("lost-members-return", KeepAlive, "_on_restore", do_nothing),
     "a recovery ends a watch": ("recover", RpcClient, "_report_restore", move_without_counting),

@@ -5,6 +5,7 @@ If two incarnations have accepted writes, one has to be given up, and the messag
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import nullcontext
 
@@ -423,14 +424,19 @@ async def test_waiting_copy_becomes_a_separate_cluster(site: Deployment) -> None
 )
 @simulated
 async def test_node_without_its_wal(site: Deployment, remedy: str) -> None:
+    async def move_wal() -> None:
+        os.rename("state/member/wal", "wal")
+
     a, *_ = await site.found("a" if remedy == "restore a snapshot" else "abc")
     saved_count = len(site.writes)
     backup = await site.back_up(a)
-    a.flags = {"wal_dir": "empty"}
+    await site.stop(a)
+    await site.world.host(a.host).run(move_wal)
     await site.start(a)
     await site.expect(a, remedy)
-    a.flags = {}
-    if remedy == "restore a snapshot":
+    if remedy == "Correct --wal-dir":
+        a.flags = {"wal_dir": "wal"}
+    elif remedy == "restore a snapshot":
         del site.writes[saved_count:]
         await site.restore(a, backup)
     elif remedy == "aside to replace this member":
@@ -487,7 +493,7 @@ async def test_join_that_a_voter_with_etcd_flags_blocks(site: Deployment, remedy
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["restore its tls=", "Only if the other nodes also run without TLS"])
+@pytest.mark.parametrize("remedy", ["restore its secret", "Only if the other nodes also run without TLS"])
 @simulated
 async def test_node_that_has_lost_its_tls_settings(site: Deployment, remedy: str) -> None:
     a, b, c = site.add("abc")
@@ -498,7 +504,7 @@ async def test_node_that_has_lost_its_tls_settings(site: Deployment, remedy: str
     c.flags = {}
     await site.start(c)
     await site.expect(c, remedy, 20)
-    if remedy == "restore its tls=":
+    if remedy == "restore its secret":
         c.flags = a.flags
         await site.start(c)
         await site.until(lambda: site.is_serving(c))
