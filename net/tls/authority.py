@@ -14,7 +14,6 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 #: The common name of the intermediate CA; see ``net.tls.directory``.
@@ -126,6 +125,8 @@ def to_pkcs12(pair: Pair, name: str, password: str) -> bytes:
     Raises:
         ValueError: The pair is malformed, does not match, or was not made by an ``Authority``.
     """
+    from cryptography.hazmat.primitives.serialization import pkcs12  # lazy: every tool would pay for it
+
     key = serialization.load_pem_private_key(pair.key, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError(f"the key of {name} must be an elliptic curve key")

@@ -92,7 +92,7 @@ def test_record_of_missing_data_ends_when_the_wal_is_back() -> None:
         assert isinstance(take_failure(sim, "n1"), AlreadyStarted)
         await sim.start("n1", partial(move, "/data", "/data/member")).done.wait()
         sim.start("n1", member)
-        await reboot(sim, "n1")
+        await sim.sleep(SETTLE_SECONDS)
         assert await get(cluster, "n1") == b"value"
 
     in_unchecked_cluster(test)
