@@ -24,6 +24,11 @@ class DataPaths:
         return posixpath.join(self.data_dir, "member.damaged")
 
     @property
+    def request(self) -> str:
+        """The file with which a person requests the founding of a cluster. Its content does not matter."""
+        return posixpath.join(self.data_dir, "found")
+
+    @property
     def backend(self) -> str:
         return posixpath.join(self.member, "backend")
 

@@ -1,6 +1,6 @@
 """What a member does at its start, given its data directory and its flags, and what it stores at its exit.
 
-Read ``decide_start`` from the top: the first rule that applies decides. ``DataDirectory.inspect`` supplies
+Read from ``decide_start`` down: the first rule that applies decides. ``DataDirectory.inspect`` supplies
 its input, and ``net.membership.starting`` executes the decision. Before that, ``inspect`` itself rejects a
 directory of another format, or with a damaged ``identity`` (``net.directory.side_files``).
 
@@ -8,7 +8,8 @@ Invariants:
 
 - Excluded data never votes.
 - A member never founds a cluster, joins one or restarts beside data that it has not used, such as a restore.
-- A refusal changes no file.
+- A refusal changes no data.
+- A *request* to found a cluster (``DataPaths.request``) counts once. A node that cannot use it deletes it.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ class Stored(Struct, frozen=True, kw_only=True):
     etcd: EtcdFiles | None = None  # None: there is no database in etcd's format
     has_only_placeholder: bool = False
     has_kept_copy: bool = False
+    has_request: bool = False
     damage: str = ""  # that this process has found in the WAL or the backend
 
 
@@ -69,6 +71,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     token: str = ""  # --initial-cluster-token; "": the default
     has_force_flag: bool = False  # --force-new-cluster, until this process has used or ignored it
     has_seen_cluster: bool = False  # this process has been a member before
+    needs_request: bool = False  # to found a cluster; see ``net.config.access``
     # False if the safeguard of that name is disabled (``net.common.safeguards``).
     incomplete_restore: bool = True
     cluster_token: bool = True
@@ -99,6 +102,10 @@ class ReportDamage(Struct, frozen=True):
 
 
 # The decisions after which the directory is inspected again.
+
+
+class DiscardRequest(Struct, frozen=True):
+    """Delete the request, which would otherwise found an empty cluster after a loss of the data."""
 
 
 class ImportStep(Enum):
@@ -137,6 +144,7 @@ class FindPlace(Struct, frozen=True):
     """Found a cluster with the other ``peers``, or join theirs (``core.lifecycle.decide_empty``)."""
 
     objection: str  # why this node does not found; "" if it may
+    needs_request: bool = False  # it founds only after it has deleted a request, for which it waits
 
 
 class Bootstrap(Struct, frozen=True):
@@ -154,12 +162,22 @@ class Restart(Struct, frozen=True):
 
 Start: TypeAlias = (
     Refuse | RepeatDiagnosis | ReportDamage | ImportEtcd | Repair | ForceRecovery | IgnoreForceFlag
-    | FindPlace | Bootstrap | Restart
+    | DiscardRequest | FindPlace | Bootstrap | Restart
 )  # fmt: skip
 
 
 def decide_start(stored: Stored, settings: Settings) -> Start:
     """Decide the next step of a start."""
+    decision = _decide_on_data(stored, settings)
+    if not (stored.has_request and settings.has_peers):
+        return decision
+    match decision:
+        case FindPlace(objection="") | IgnoreForceFlag(is_new=True):
+            return decision
+    return DiscardRequest()
+
+
+def _decide_on_data(stored: Stored, settings: Settings) -> Start:
     # 1. An incomplete restore is refused, and damaged data is repaired or reported.
     if settings.incomplete_restore and (refusal := _refuse_incomplete_restore(stored)):
         return refusal
@@ -281,7 +299,10 @@ def _decide_new(stored: Stored, settings: Settings) -> Refuse | IgnoreForceFlag 
             f"has had data, which is now in {paths.kept_copy}. If no node has intact data, restore a "
             "snapshot. To start afresh, stop all nodes, and move such copies out of their data directories"
         )
-    return FindPlace(HAS_SEEN_CLUSTER if settings.has_seen_cluster and settings.seen_cluster else "")
+    if settings.has_seen_cluster and settings.seen_cluster:
+        return FindPlace(HAS_SEEN_CLUSTER)
+    # A first start, another working directory and lost volumes all look the same.
+    return FindPlace("", settings.needs_request)
 
 
 def _refuse_other_token(stored: Stored, settings: Settings) -> Refuse | None:

@@ -1,10 +1,13 @@
-"""Decide whom a node admits. That is a member that is embedded or has ``peers``.
+"""Decide whom a node admits, and when it founds. That is a member that is embedded or has ``peers``.
 
 A node is local if its peers and its client and peer ports are all on loopback or on Unix sockets. Unless
 its ports require certificates, as they do with a secret, or it has ``trusted_network``:
 
 - a node that is not local does not start;
 - a local node serves only its own user and root, and only requests for its own host names.
+
+A node with ``peers`` that is not local founds a cluster only on request (``core.start``), unless
+--initial-cluster-state is set.
 
 Other members keep etcd's defaults, on which Kubernetes relies.
 """
@@ -37,16 +40,20 @@ def guard_node(config: MemberConfig, given: Collection[str]) -> MemberConfig:
     if "reject-cross-origin" not in given:
         config = replace(config, reject_cross_origin=True)
     client_urls = (*config.listen_client_urls, *config.listen_client_http_urls)
+    urls = (*config.listen_peer_urls, *client_urls)
+    is_local = all(_is_local(read_url(url)) for url in (*urls, *config.peers.values()))
+    if config.peers and not is_local and "initial-cluster-state" not in given:
+        config = replace(config, founds_only_on_request=True)
     open_urls = [
         *(url for url in config.listen_peer_urls if not config.peer_tls.requires_certificate(read_url(url))),
         *(url for url in client_urls if not config.client_tls.requires_certificate(read_url(url))),
     ]
     if config.trusted_network or not open_urls:
         return config
-    urls = (*config.listen_peer_urls, *client_urls)
-    remote_urls = [url for url in (*open_urls, *urls, *config.peers.values()) if not _is_local(read_url(url))]
-    if remote_urls:
-        raise OpenToStrangers(_describe_choices(config, remote_urls[0], open_urls))
+    if not is_local:
+        all_urls = (*open_urls, *urls, *config.peers.values())
+        remote_url = next(url for url in all_urls if not _is_local(read_url(url)))
+        raise OpenToStrangers(_describe_choices(config, remote_url, open_urls))
     if "host-whitelist" not in given:
         own_hosts = (read_url(url).server_name for url in (*urls, *config.advertised_urls))
         config = replace(config, host_whitelist=tuple(dict.fromkeys((*_LOOPBACK_HOSTS, *own_hosts))))

@@ -55,6 +55,7 @@ class DataDirectory(DataPaths):
             has_log=self.has_log(),
             has_only_placeholder=self.has_only_placeholder(),
             has_kept_copy=self.has_kept_copy(),
+            has_request=self.has_request(),
         )
         if self.has_etcd_database():
             etcd_segments = self.etcd_segments(self.wal)
@@ -126,6 +127,29 @@ class DataDirectory(DataPaths):
         """Record durably that this node has joined. It may be repeated after an error."""
         # Always write: an earlier attempt may have replaced the file, but failed to sync its directory.
         self.write(IDENTITY, msgspec.structs.replace(self.identity(), join=None))
+
+    # The request to found a cluster.
+
+    def has_request(self) -> bool:
+        return self._disk.exists(self.request)
+
+    def remove_request(self) -> None:
+        """Durably remove the request. Raises ``FileNotFoundError`` if there is none."""
+        self._disk.remove(self.request)
+        self._disk.sync_dir(self.data_dir)
+
+    def discard_request(self) -> None:
+        """Remove a request that this node has no use for, if there is one. This only logs an ``OSError``."""
+        if not self.has_request():
+            return
+        try:
+            self.remove_request()
+        except OSError as error:  # such a file founds nothing, so it need not stop a member
+            self._world.probe.log(
+                "warn", "cannot delete an unused request to found a cluster", error=str(error)
+            )
+        else:
+            self._world.probe.log("info", "deleted an unused request to found a cluster", path=self.request)
 
     # The format.
 

@@ -17,6 +17,7 @@ from tercet.core.incarnation import Claim
 from tercet.core.start import (
     AwaitRestart,
     Bootstrap,
+    DiscardRequest,
     Done,
     Exclude,
     FindPlace,
@@ -78,6 +79,7 @@ def start_settings(world: World, config: MemberConfig) -> Settings:
         is_new=config.initial_cluster_state == "new",
         token="" if config.initial_cluster_token == CLUSTER_TOKEN else config.initial_cluster_token,
         has_force_flag=config.force_new_cluster,
+        needs_request=config.founds_only_on_request,
         incomplete_restore=Safeguard.INCOMPLETE_RESTORE.is_enabled(environment),
         cluster_token=Safeguard.CLUSTER_TOKEN.is_enabled(environment),
         stored_diagnosis=Safeguard.STORED_DIAGNOSIS.is_enabled(environment),
@@ -100,6 +102,7 @@ class Starter:
         self._settings = replace(start_settings(world, config), has_seen_cluster=has_seen_cluster)
         self._damage: Damaged | None = None  # that a step has found
         self._ignored_force_reason = ""
+        self._has_discarded_request = False  # or has tried to
         self._has_certificates = False
         self._is_listening = False
 
@@ -124,10 +127,13 @@ class Starter:
 
     def _inspect(self) -> Stored:
         stored = self._directory.inspect()
+        if self._has_discarded_request:
+            stored = replace(stored, has_request=False)
         return stored if self._damage is None else replace(stored, damage=str(self._damage))
 
     def _decide_again(self) -> Start:
-        return decide_start(self._inspect(), self._settings)
+        """Return the decision on the data as it is now. A request that has appeared is no change of that."""
+        return decide_start(replace(self._inspect(), has_request=False), self._settings)
 
     async def _execute(self, decision: Start, stored: Stored, resources: ExitStack) -> LoadedMember | None:
         """Execute one decision. Return None if the directory has to be inspected again."""
@@ -139,6 +145,9 @@ class Starter:
                 raise error_of(exclusion, self._config)
             case ReportDamage():
                 raise self._damage or Damaged(stored.damage)
+            case DiscardRequest():
+                self._directory.discard_request()
+                self._has_discarded_request = True
             case ImportEtcd(step):
                 await import_etcd(world, self._directory, step, will_force=self._config.force_new_cluster)
             case Repair():
@@ -153,9 +162,9 @@ class Starter:
             case IgnoreForceFlag(is_new):
                 self._ignored_force_reason = ignore_flag(world, self._config, is_new=is_new)
                 self._settings = replace(self._settings, has_force_flag=False)
-            case FindPlace(objection):
+            case FindPlace():
                 await self._listen()
-                start = await find_place(world, self._config, self._listeners, objection, self._is_empty)
+                start = await find_place(world, self._config, self._listeners, decision, self._is_empty)
                 return await self._load(start, resources, confirms_address=False)
             case Bootstrap():
                 start = await self._bootstrap(stored)

@@ -16,6 +16,7 @@ from tercet.core.start import (
     SUPERSEDED,
     AwaitRestart,
     Bootstrap,
+    DiscardRequest,
     Done,
     EtcdFiles,
     Exclude,
@@ -79,6 +80,7 @@ def directories():
         for identity, voter in product(identities, VOTERS):
             yield replace(native, identity=identity, voter=voter)
         for identity in (StoredIdentity(), StoredIdentity(join=Join(OWN, Stage.EMPTY))):
+            yield replace(native, identity=identity, has_request=True)
             yield from (replace(files, identity=identity, etcd=etcd) for etcd in ETCD_FILES)
             yield replace(native, identity=identity, has_other_log=True)
             yield replace(native, identity=identity, has_only_placeholder=True)
@@ -182,6 +184,25 @@ def test_intact_data_restarts_unless_the_flags_ask_for_another_cluster(starts):
         if is_plain and identity == StoredIdentity(token="first") and not settings.has_force_flag:
             is_other_cluster = settings.token and settings.is_new and not settings.has_peers
             assert isinstance(decision, Refuse) if is_other_cluster else decision == Restart(LOG)
+
+
+def test_request_to_found_outlasts_only_the_start_of_a_node_that_may_found(starts):
+    for stored, settings, decision in starts:
+        if stored.has_request:
+            continue
+        with_request = decide_start(replace(stored, has_request=True), settings)
+        if decision == IgnoreForceFlag(is_new=True):  # the next decision counts
+            assert with_request == decision
+        elif settings.has_peers and decision != FindPlace(""):
+            assert with_request == DiscardRequest()
+        else:
+            assert with_request == decision
+
+
+def test_need_for_a_request_changes_only_how_an_empty_node_founds(starts):
+    for stored, settings, decision in starts:
+        expected = replace(decision, needs_request=True) if decision == FindPlace("") else decision
+        assert decide_start(stored, replace(settings, needs_request=True)) == expected
 
 
 def test_node_that_has_been_a_member_does_not_found():
