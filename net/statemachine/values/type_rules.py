@@ -33,7 +33,8 @@ _BASE_OF_CONSTRAINED_TYPE: Final = {
 }  # fmt: skip
 #: The modules of the collections whose elements may have any type unless one is given, as in a bare ``list``.
 _MODULES_OF_GENERIC_COLLECTIONS: Final = ("builtins", "collections.abc")
-_STRINGS: Final = (str, bytes, bytearray, memoryview)
+BINARY_TYPES: Final = (bytes, bytearray, memoryview)
+_STRINGS: Final = (str, *BINARY_TYPES)
 #: These forms only qualify their arguments.
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
@@ -131,6 +132,11 @@ def has_models(annotation: Any) -> bool:
 def has_times(annotation: Any) -> bool:
     """Return whether a type declares a ``datetime`` or a ``time`` at any level."""
     return any(part.origin is datetime or part.origin is time for part in walk(annotation))
+
+
+def has_bytes(annotation: Any) -> bool:
+    """Return whether a type declares one of the ``BINARY_TYPES`` at any level."""
+    return any(part.origin in BINARY_TYPES for part in walk(annotation))
 
 
 def has_untyped_part(annotation: Any) -> bool:
