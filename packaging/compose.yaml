@@ -1,5 +1,5 @@
 # A three-member cluster on one host, with client ports 2379, 22379 and 32379 on 127.0.0.1.
-# "Compose" in README.md has the commands, including those that let it survive a reboot.
+# "Compose" in README.md has the commands that found it, and that let it survive a reboot.
 x-member: &member
   image: tercet
   pull_policy: never  # build it from Containerfile
@@ -8,7 +8,6 @@ x-member: &member
   environment:
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_HOST_WHITELIST: localhost,127.0.0.1,n1,n2,n3  # against DNS rebinding; --peers rejects other origins
-    ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}  # "existing" in .env after the first start
   healthcheck:
     test: ["CMD", "etcdctl", "endpoint", "health"]
     interval: 5s

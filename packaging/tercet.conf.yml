@@ -3,11 +3,10 @@
 name: default
 data-dir: /var/lib/tercet/default.etcd
 # All members, such as n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3.
+# Beyond loopback, a new cluster waits for a `touch` command, which the log of the first member shows.
 peers: default=localhost
 # Give each cluster its own token.
 initial-cluster-token: etcd-cluster
-# Change this to "existing" after the first start, so that members without their data never found a cluster.
-initial-cluster-state: new
 # The directory with ca.crt, NAME.crt and NAME.key from `tercet certs`. Empty: no TLS.
 tls-dir:
 # Metrics and health checks, without TLS. For a Prometheus on another host, use http://0.0.0.0:2381.
