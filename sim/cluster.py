@@ -452,8 +452,6 @@ async def _run_as_program(config: MemberConfig) -> None:
     settings = {name: value for name, value in values.items() if value != getattr(defaults, name)}
     peers = {name: read_url(url).authority for name, url in config.peers.items()}
     flags: MemberOptions = {"data_dir": config.data_dir, "wal_dir": config.wal_dir}
-    if config.auto_compaction_retention:  # this flag also disables compaction by size
-        flags["auto_compaction_retention"] = f"{config.auto_compaction_retention}s"
     token = _SETTINGS.set(settings)
     try:
         async with embedded.member(config.name, peers=peers, **flags):

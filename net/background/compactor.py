@@ -6,8 +6,8 @@ least hourly.
 
 "revision": every 5 minutes, compact all but the configured number of most recent revisions.
 
-By default, an embedded member also compacts by size (``run_near_quota``), because no retention in seconds or
-revisions bounds the bytes of the history.
+A member that is embedded or has ``peers`` also compacts by size (``run_near_quota``), because no retention in
+seconds or revisions bounds the bytes of the history.
 
 Unlike in etcd, a restart does not reset these timers: every member stores its samples in the file
 ``revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import fields, replace
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -159,6 +159,8 @@ def resolve(
     peer_tls = _peer_tls(values)
     _check_tls(values, client_tls, peer_tls, warnings, has_secret=secret is not None)
     config = replace(_configure(values, client_tls, peer_tls, warnings), peers=peers)
+    if peers:
+        config = with_compaction_by_size(config, given)
     if "reject-cross-origin" in given:
         config = replace(config, checks_host_on_all_ports=config.reject_cross_origin)
     elif peers or secret:  # a default must not fail the probes that reach the metrics port by any address
@@ -431,6 +433,12 @@ def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], 
     if len(set(all_urls)) != len(all_urls):
         return cluster, f"initial cluster {text} has duplicate url"
     return cluster, ""
+
+
+def with_compaction_by_size(config: MemberConfig, given: Container[str]) -> MemberConfig:
+    """Let a node compact near its quota, unless the flags that are ``given`` include a retention of 0."""
+    keeps_all_history = "auto-compaction-retention" in given and config.auto_compaction_retention <= 0
+    return replace(config, compacts_near_quota=not keeps_all_history)
 
 
 def _retention(text: str, mode: str) -> float:

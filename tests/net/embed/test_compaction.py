@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -122,10 +124,24 @@ def test_large_live_data_does_not_shorten_a_small_history() -> None:
 
 
 @pytest.mark.parametrize("retention", ["0", "1h"])
-def test_explicit_retention_is_never_shortened(retention: str) -> None:
+def test_only_the_retention_zero_disables_compaction_by_size(retention: str) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
         async with member(auto_compaction_retention=retention) as db:
-            with pytest.raises(tercet.DatabaseFull):
+            with pytest.raises(tercet.DatabaseFull) if retention == "0" else nullcontext():
+                await overwrite(db, quotas=1.5)
+
+    run(test)
+
+
+@pytest.mark.parametrize("retention", [None, "0", "1h"])
+def test_configuration_file_follows_the_same_rule(tmp_path: Path, retention: str | None) -> None:
+    path = tmp_path / "tercet.yml"
+    line = "" if retention is None else f"auto-compaction-retention: {retention}"
+    path.write_text(f"name: n1\nquota-backend-bytes: {QUOTA_BYTES}\n{line}")
+
+    async def test(_: tercet.SimulatedWorld) -> None:
+        async with tercet.member("n1", config_file=str(path)) as db:
+            with pytest.raises(tercet.DatabaseFull) if retention == "0" else nullcontext():
                 await overwrite(db, quotas=1.5)
 
     run(test)

@@ -227,16 +227,14 @@ def test_embedded_member_frees_the_space_of_deleted_keys(step: int) -> None:
     tercet.SimulatedWorld(1, clients=0).run(test)
 
 
-def test_embedded_member_keeps_an_explicit_retention_and_resumes_with_a_larger_quota() -> None:
+def test_embedded_member_without_compaction_resumes_with_a_larger_quota() -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
-        async with tercet.member(
-            "n1", quota_backend_bytes=_QUOTA_BYTES, auto_compaction_retention="1h"
-        ) as db:
+        async with tercet.member("n1", quota_backend_bytes=_QUOTA_BYTES, auto_compaction_retention="0") as db:
             for number in await fill_embedded(db):
                 await db.delete(str(number))
             await trio.sleep(4 * POLL_SECONDS)
             assert "raise the quota" in (await db.health()).summary
-        async with tercet.member("n1", auto_compaction_retention="1h") as db:
+        async with tercet.member("n1", auto_compaction_retention="0") as db:
             await db.put("key", "value")
 
     tercet.SimulatedWorld(1, clients=0).run(test)
