@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Rejected
 from tercet.core.etcd.data_dir import LOG_NAME, log_file, restored_buckets, store_file, store_name
 from tercet.core.etcd.restore import RestoreJob
@@ -81,7 +82,7 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
         raise RestoreError("--mark-compacted required if --bump-revision > 0, and only then")
     await _check_flags(world, config)
     disk = world.disk
-    if not _is_absent_or_empty(world, config.data_dir):
+    if not _is_unused(world, config.paths):
         raise RestoreError(f'data-dir "{config.data_dir}" not empty or could not be read')
     if config.wal_dir and disk.exists(config.wal_dir):
         raise RestoreError(f'wal-dir "{config.wal_dir}" exists')
@@ -98,9 +99,12 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
     return config.data_dir
 
 
-def _is_absent_or_empty(world: World, directory: str) -> bool:
+def _is_unused(world: World, paths: DataPaths) -> bool:
+    """Return whether the data directory is absent, or has at most a request to found a cluster."""
+    directory = paths.data_dir
     try:
-        return not world.disk.exists(directory) or not world.disk.list(directory)
+        names = world.disk.list(directory) if world.disk.exists(directory) else []
+        return all(posixpath.join(directory, name) == paths.request for name in names)
     except OSError:
         return False
 
@@ -186,6 +190,7 @@ async def _write_data_dir(
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
     disk = world.disk
     directory = config.directory(world)
+    directory.discard_request()
     snap_dir = directory.snap
     # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
     directory.update_identity(is_restoring=True, has_used_force_flag=len(members) > 1)

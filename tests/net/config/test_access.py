@@ -94,6 +94,24 @@ def test_local_node_serves_only_its_own_user(flags):
     assert guarded(flags).serves_only_own_user
 
 
+@pytest.mark.parametrize(
+    ("flags", "environment", "needs_request"),
+    [
+        ("--peers=n1=10.0.0.1", {"TERCET_SECRET": SECRET}, True),
+        ("--peers=n1=10.0.0.1 --tls-dir=certs", {}, True),
+        ("--peers=n1=127.0.0.1,n2=db2 --trusted-network", {}, True),
+        ("--peers=n1=127.0.0.1 --listen-client-urls=http://0.0.0.0:2379 --trusted-network", {}, True),
+        ("--peers=n1=10.0.0.1 --trusted-network", {"ETCD_INITIAL_CLUSTER_STATE": ""}, True),
+        ("--peers=n1=10.0.0.1 --trusted-network", {"ETCD_INITIAL_CLUSTER_STATE": "new"}, False),
+        ("--peers=n1=10.0.0.1 --trusted-network --initial-cluster-state=new", {}, False),
+        ("--peers=n1=127.0.0.1 --listen-metrics-urls=http://0.0.0.0:2381", {"TERCET_SECRET": SECRET}, False),
+        ("--listen-peer-urls=http://10.0.0.1:2380 --trusted-network", {}, False),
+    ],
+)
+def test_node_with_peers_beyond_loopback_founds_only_on_request(flags, environment, needs_request):
+    assert guarded(flags, environment).founds_only_on_request == needs_request
+
+
 def test_explicit_settings_for_browsers_stay():
     config = guarded("--peers=n1=localhost --host-whitelist=* --reject-cross-origin=false")
     assert (config.host_whitelist, config.reject_cross_origin) == (("*",), False)
