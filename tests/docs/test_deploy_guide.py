@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from tercet.net.config.access import guard_node
 from tercet.net.config.command_line import parse
 
 from tests.support.docs.shell import Command, read_runbooks, sections
 from tests.support.docs.workstation import Workstation, open_workstation
 from tests.support.e2e.background_writer import BackgroundWriter
+from tests.support.e2e.processes import wait_until
 from tests.support.paths import DOCS, ROOT
 
 GUIDE = (DOCS / "deploy.md").read_text()
@@ -35,12 +37,12 @@ BEGIN_WITH_A_NEW_CLUSTER = (
 )  # fmt: skip
 
 
-def test_settings_require_certificates_and_forbid_a_second_founding() -> None:
+def test_settings_require_certificates_and_a_request_to_found() -> None:
     text = GUIDE.replace("$name", "n1").replace("$peers", "n1=10.0.0.1,n3=10.0.0.3")
     startup = parse([], dict(re.findall(r"(ETCD_\w+)=([^\s;]+)", text)))
     config = startup.config
     assert startup.warnings == ()
-    assert config.peers and config.initial_cluster_state == "existing"
+    assert guard_node(config, startup.given).founds_only_on_request
     assert config.client_tls.client_cert_auth and config.peer_tls.client_cert_auth
     assert config.peer_tls.trusted_ca_file != config.client_tls.trusted_ca_file
 
@@ -64,6 +66,22 @@ def check_hosts(workstation: Workstation) -> None:
         assert host.run("find /var/lib/tercet ! -user tercet; find /etc/tercet -name ca.key") == ""
 
 
+def check_waiting_without_data(workstation: Workstation) -> None:
+    """Start all members without their volumes, and then with them again."""
+    hosts = workstation.hosts[:3]
+    for host in hosts:
+        host.run("systemctl stop tercet; mv /var/lib/tercet /var/lib/volume")
+    for host in hosts:
+        host.run("systemctl start --no-block tercet")
+    advice = "touch /var/lib/tercet/default.etcd/found"
+    wait_until(
+        "n1 waits for a request", lambda: advice in hosts[0].run("curl -s 127.0.0.1:2381/readyz || true")
+    )
+    for host in hosts:
+        host.run("systemctl stop tercet; rm -r /var/lib/tercet; mv /var/lib/volume /var/lib/tercet")
+    workstation.run("(for host in ${hosts[@]}; do ssh -n root@$host systemctl start tercet & done; wait)")
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(3600)  # it takes about 8 CPU minutes
 @pytest.mark.needs("ip", "curl", "jq", "etcd", "etcdctl")
@@ -73,6 +91,7 @@ def test_guide_and_runbooks_work_under_systemd_and_keep_acknowledged_writes(tmp_
     with open_workstation(tmp_path, host_count=4) as workstation:
         for heading in BEFORE_THE_CLUSTER_RUNS:
             workstation.follow(guide.pop(heading))
+        check_waiting_without_data(workstation)
         writers = [follow_under_writes(workstation, commands) for commands in guide.values()]
         workstation.run(f"export SETUPTOOLS_SCM_PRETEND_VERSION_FOR_TERCET={NEW_VERSION}")
         for heading, commands in runbooks.items():

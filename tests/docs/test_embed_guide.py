@@ -160,6 +160,8 @@ trio.run(main)
         create,
         export,
         Command("python node.py > log 2>&1 &"),
+        Command("until grep 'touch /.*/n1.etcd/found' log; do kill -0 $! || exit; sleep 0.1; done"),
+        Command("touch n1.etcd/found"),
         Command("until grep ^ready log; do kill -0 $! || exit; sleep 0.1; done"),
         Command(f"{tool} put greeting hello", ["OK"]),
         Command(f"(unset TERCET_SECRET; TERCET_SECRET_FILE=votes.secret {tool} get greeting)", ["hello"]),

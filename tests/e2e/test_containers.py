@@ -26,9 +26,7 @@ pytestmark = [
 ]
 
 SECTION = (ROOT / "packaging/README.md").read_text().split("\n## Containers\n")[1].split("\n## ")[0]
-BUILD, RUN_ONE, FOUND, STOP_FOUNDING, REPLACE_VOLUME, UPGRADE = re.findall(
-    r"```sh\n(.*?)```", SECTION, re.DOTALL
-)
+BUILD, RUN_ONE, FOUND, REPLACE_VOLUME, UPGRADE = re.findall(r"```sh\n(.*?)```", SECTION, re.DOTALL)
 COMPOSE = "podman compose -f packaging/compose.yaml"
 PORTS = {"n1": 2379, "n2": 22379, "n3": 32379}
 #: The host forwards port RELAY_OFFSET + N of its address to 127.0.0.1:N, so that a client outlives a reboot.
@@ -131,9 +129,6 @@ def test_compose_cluster_keeps_acknowledged_writes(host: SystemdHost) -> None:
         host.reboot()
         assert check_members(host, writer) == founders
 
-        host.run(STOP_FOUNDING)
-        assert check_members(host, writer) == founders
-
         host.run(REPLACE_VOLUME)
         members = check_members(host, writer)
         assert [name for name in PORTS if members[name] != founders[name]] == ["n1"]
@@ -150,5 +145,5 @@ def test_compose_cluster_keeps_acknowledged_writes(host: SystemdHost) -> None:
     print(f"{len(writer.acknowledged)} writes were acknowledged, and {len(writer.failures)} failed")
 
     host.run(f"{COMPOSE} down --volumes; {COMPOSE} up --detach")
-    host.run("until [[ $(podman logs packaging-n1-1 2>&1) = *'never founds'* ]]; do sleep 2; done")
+    host.run("until [[ $(podman logs packaging-n1-1 2>&1) = *'no node has data'* ]]; do sleep 2; done")
     assert host.run("podman healthcheck run packaging-n1-1", check=False) == "unhealthy\n"

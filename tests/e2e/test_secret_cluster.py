@@ -23,6 +23,7 @@ from tests.support.e2e.secret_nodes import (
     Workstation,
     Writers,
     add_nodes,
+    found_cluster,
     searched_network,
     start_all,
     with_secret,
@@ -74,7 +75,7 @@ def test_founding_a_kill_and_a_repair_lose_no_write(network: Network) -> None:
     workstation = add_workstation(network, nodes)
     writers = Writers(workstation)
     writers.start(SECRET)  # first, so that it gets the earliest acknowledgment of the new cluster
-    start_all(nodes, SECRET)
+    found_cluster(nodes, SECRET)
     writers.wait_for_writes()
     workstation.retry(*CTL, "put", "old", VALUE)
 
@@ -99,7 +100,7 @@ def test_fourth_node_gets_a_vote_and_data_only_with_the_secret(network: Network)
     host = network.add_host("n4")
     fourth = Node(host, [*(node.host for node in nodes), host])
     workstation = add_workstation(network, nodes)
-    start_all(nodes, SECRET)
+    found_cluster(nodes, SECRET)
     writers = Writers(workstation)
     writers.start(SECRET)
     writers.wait_for_writes()
@@ -128,7 +129,7 @@ def test_rotation_under_load_loses_no_write_and_locks_out_the_old_secret(network
     old, new = OTHER_SECRET, SECRET
     nodes = add_nodes(network)
     workstation = add_workstation(network, nodes)
-    start_all(nodes, old)
+    found_cluster(nodes, old)
     writers = Writers(workstation)
     writers.start(old)
     writers.wait_for_writes()
@@ -164,7 +165,7 @@ def test_upgrade_of_a_plaintext_cluster_loses_no_write(
     build = CURRENT if commit == "current" else install_build(commit, tmp_path_factory.mktemp("build"))
     nodes = add_nodes(network)
     workstation = add_workstation(network, nodes)
-    start_all(nodes, None, *(["--trusted-network"] if build == CURRENT else []), build=build)
+    found_cluster(nodes, None, *(["--trusted-network"] if build == CURRENT else []), build=build)
     writers = Writers(workstation)
     plaintext_writer = writers.start(None, build)
     writers.wait_for_writes()
@@ -191,6 +192,7 @@ def test_upgrade_of_a_plaintext_cluster_loses_no_write(
 def test_two_nodes_name_a_secret_that_only_one_of_them_has(network: Network) -> None:
     hosts = [network.add_host(name) for name in ("n1", "n2")]
     closed, plaintext = (Node(host, hosts) for host in hosts)
+    closed.request_founding()
     closed.start(SECRET)
     plaintext.start(None, "--trusted-network")
     closed.process.expect("waiting for peers", "n2", "no secret", "TERCET_SECRET")
@@ -206,7 +208,7 @@ def test_two_nodes_name_a_secret_that_only_one_of_them_has(network: Network) -> 
 def test_recover_queries_the_peers_as_a_member_and_a_restore_keeps_the_cluster_id(network: Network) -> None:
     first, second, third = nodes = add_nodes(network)
     workstation = add_workstation(network, nodes)
-    start_all(nodes, SECRET)
+    found_cluster(nodes, SECRET)
     workstation.retry(*CTL, "put", "key", "saved")
     cluster_id = workstation.status(first)["header"]["cluster_id"]
     workstation.retry(*CTL, "get", "key", ETCDCTL_ENDPOINTS=first.endpoint)  # so it has applied the write
@@ -246,7 +248,7 @@ def test_recover_queries_the_peers_as_a_member_and_a_restore_keeps_the_cluster_i
         assert workstation.retry(*CTL, "get", "key", ETCDCTL_ENDPOINTS=node.endpoint) == "key\nsaved\n"
 
 
-def test_program_of_the_readme_needs_only_new_addresses_and_the_variable(
+def test_program_of_the_readme_needs_only_new_addresses_the_variable_and_a_request(
     network: Network, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     hosts = {name: network.add_host(name) for name in ("ann", "bob", "eve")}
@@ -268,6 +270,8 @@ def test_program_of_the_readme_needs_only_new_addresses_and_the_variable(
     assert status == 1 and "MemberStopped" in output and "ann needs a secret" in output
 
     nodes = {name: start(name) for name in hosts}
+    advice = wait_until("the advice", lambda: re.search(r"run '(touch \S+)'", nodes["ann"].output))
+    assert hosts["ann"].start("sh", "-c", advice[1]).wait().status == 0
     seats = {name: seat(node) for name, node in nodes.items()}
     assert sorted(seats.values()) == [1, 2, 3]
 

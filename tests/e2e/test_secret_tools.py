@@ -28,8 +28,8 @@ from tests.support.e2e.secret_nodes import (
     Node,
     Workstation,
     add_nodes,
+    found_cluster,
     searched_network,
-    start_all,
     with_secret,
 )
 from tests.support.e2e.secret_search import authority_key, find_leaks
@@ -56,7 +56,7 @@ class Site(NamedTuple):
 
 def open_site(network: Network, nodes: list[Node], *, has_auth: bool) -> Site:
     workstation = Workstation(network.add_host(f"of-{nodes[0].name}"), [node.endpoint for node in nodes])
-    start_all(nodes, SECRET)
+    found_cluster(nodes, SECRET)
     workstation.run(*TERCET, "certs", "--from-secret", "--client=root")
     workstation.retry(*CTL, "call", "shop.numbers")
     if has_auth:
@@ -93,7 +93,7 @@ def plaintext(network: Network) -> Node:
     """Return a running node without a secret."""
     host = network.add_host("plaintext")
     node = Node(host, [host], "--enable-v2", "--trusted-network")
-    start_all([node], None)
+    found_cluster([node], None)
     return node
 
 
@@ -234,7 +234,7 @@ def test_mismatch_is_named_on_both_sides(mismatch: str, network: Network) -> Non
     # A node of its own, because a member logs the same reason only once in 30 s.
     host = network.add_host(mismatch)
     node = Node(host, [host], "--enable-v2", "--trusted-network")
-    start_all([node], own)
+    found_cluster([node], own)
     workstation = Workstation(network.add_host(f"of-{mismatch}"), [f"http://{node.endpoint}"])
     workstation.secret = given
 

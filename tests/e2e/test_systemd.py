@@ -154,7 +154,7 @@ def test_members_that_all_start_without_their_data_found_no_cluster(hosts: list[
         host.run("systemctl stop tercet; mv /var/lib/tercet /var/lib/volume")
     for host in hosts:
         host.run("systemctl start --no-block tercet")
-    wait_for_log(hosts[0], "never founds")
+    wait_for_log(hosts[0], "Only if this is a new cluster")
     for host in hosts:
         host.run("systemctl stop tercet; rm -r /var/lib/tercet; mv /var/lib/volume /var/lib/tercet")
 

@@ -192,11 +192,25 @@ class GuideRun:
         os.environ["LOST_PODS"] = " ".join(set(PODS) - {survivor})
 
 
+def check_loss_of_all_volumes(helpers: str, restore: str) -> None:
+    """Check that pods without data found no cluster, and that the guide's restore ends their wait."""
+    shell(f"""{helpers}
+        wait_until_healthy() {{ :; }}
+        stop_members
+        for pod in $(pods); do move_data_aside $pod; done
+        start_members
+        until [[ $(kubectl logs tercet-0) = *'no node has data'* ]]; do sleep 5; done
+    """)
+    assert field_of("statefulset/tercet", ".status.readyReplicas") in ("", "0")
+    shell(helpers + restore)
+
+
 def run_guide(nodes: dict[str, SystemdHost]) -> None:
     blocks = STEP.findall((DOCS / "statefulset.md").read_text())
     helpers, prepare, *install = (script for checks, script in blocks if not checks)
     scale_up, *steps = ((checks, script) for checks, script in blocks if checks)
     (restart_all,) = (script for _, script in steps if script.startswith("kubectl delete pods"))
+    (restore,) = (script for _, script in steps if "snapshot restore" in script)
     manifest = (ROOT / "packaging/statefulset.yaml").read_text()
     Path("packaging").mkdir()
     Path("packaging/statefulset.yaml").write_text(manifest.replace("&image tercet", f"&image {IMAGE}"))
@@ -212,6 +226,7 @@ def run_guide(nodes: dict[str, SystemdHost]) -> None:
         run.run_step("after stagger_starts, 5 voters", restart_all)
         for checks, script in steps:
             run.run_step(checks, script)
+    check_loss_of_all_volumes(helpers, restore)
     print(
         f"\nall steps passed: {len(writer.acknowledged)} writes were checked, {len(writer.failures)} failed,"
         f" and the restore and the recovery were allowed to lose {run.forgotten_writes}"

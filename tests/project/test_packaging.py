@@ -65,11 +65,11 @@ def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
 def test_compose_members_compact_and_reject_foreign_pages() -> None:
     """``tests/e2e/test_containers.py`` runs them, but ends before their first compaction."""
     for service in yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values():
-        variables = service["environment"] | {"ETCD_INITIAL_CLUSTER_STATE": "new"}
-        startup = parse(service["command"], variables)
+        startup = parse(service["command"], service["environment"])
         config = guard_node(startup.config, startup.given)
         assert config.auto_compaction_retention == 3600.0
         assert config.reject_cross_origin
+        assert config.founds_only_on_request
         assert set(config.host_whitelist) == {"localhost", "127.0.0.1", *config.peers}
 
 
@@ -149,6 +149,7 @@ def test_sample_config_has_only_known_keys_and_parses() -> None:
     startup = parse(["--config-file", str(path)], {})
     assert startup.warnings == ()
     assert startup.config.auto_compaction_retention == 3600.0
+    assert "initial-cluster-state" not in startup.given  # "new" would found a cluster without a request
 
 
 @pytest.mark.costly

@@ -173,7 +173,7 @@ async def test_client_verifies_no_address():
     port, peer = free_ports(2)
     options = {"peers": {"n1": f"127.0.0.1:{peer}"}, "listen_client_urls": [f"http://0.0.0.0:{port}"]}
     async with (
-        tercet.member("n1", secret=OLD, timeout=TIMEOUT, **options),
+        tercet.member("n1", secret=OLD, timeout=TIMEOUT, initial_cluster_state="new", **options),
         tercet.connect(f"127.0.0.77:{port}", secret=OLD, timeout=TIMEOUT) as db,
     ):
         assert await db.get("key") is None

@@ -61,6 +61,10 @@ class Node:
         command = (build, "-P", "-m", "tercet", *self._flags, *flags)
         self.process = self.host.start(*command, variables=with_secret(secret))
 
+    def request_founding(self) -> None:
+        self.data_dir.mkdir(mode=0o700, exist_ok=True)
+        (self.data_dir / "found").touch()
+
     def stop(self) -> None:
         assert self.process.stop() == 0, self.process.output[-3000:]
 
@@ -79,6 +83,12 @@ def start_all(nodes: Sequence[Node], secret: str | None, *flags: str, build: Pat
         node.start(secret, *flags, build=build)
     for node in nodes:
         node.wait_ready()
+
+
+def found_cluster(nodes: Sequence[Node], secret: str | None, *flags: str, build: Path = CURRENT) -> None:
+    """Start a new cluster. The name of the first node must sort first."""
+    nodes[0].request_founding()
+    start_all(nodes, secret, *flags, build=build)
 
 
 class Workstation:
@@ -132,8 +142,8 @@ class Workstation:
         """Wait until these are the only members, and all of them vote."""
 
         def are_voters() -> bool:
-            found = [(member.get("name", ""), member.get("isLearner", False)) for member in self.members()]
-            return sorted(found) == [(name, False) for name in sorted(names)]
+            listed = [(member.get("name", ""), member.get("isLearner", False)) for member in self.members()]
+            return sorted(listed) == [(name, False) for name in sorted(names)]
 
         wait_until(f"the voters are {names}", are_voters)
 
