@@ -20,7 +20,7 @@ from random import Random
 from typing import Any, Final
 
 from tercet.core.errors import Rejected
-from tercet.core.rpc_errors import Status
+from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.state_machines import Subscription
 from tercet.net.config.member_config import MemberConfig
@@ -29,7 +29,14 @@ from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
-from .operations import Manage, check_operations, complete_operation, import_request, random_operation_id
+from .operations import (
+    Manage,
+    check_operations,
+    complete_operation,
+    delete_if_stored,
+    import_request,
+    random_operation_id,
+)
 from .releases import BROKEN_PRICES, SUCCESSORS, ItemModel, Review, Shelf, StockA
 from .requests import (
     END_OF_ITERATION,
@@ -41,6 +48,8 @@ from .requests import (
     inspect_all_pages,
     poll_until_timeout,
     run_resumable_steps,
+    send_allowing_rejection,
+    unique_number,
     was_time_reset,
 )
 
@@ -92,12 +101,28 @@ async def run_lifecycle(feature: FeatureClient) -> None:
     model: _StockModel = feature.recorder.shared.setdefault(_SHARED_MODEL_KEY, _StockModel())
     # A move may rename the state machine, so an anomaly can be about any of its names.
     feature.involve(*(ObjectId.machine(release.machine_name) for release in SUCCESSORS))
+    # A copy has no class, so it would keep the leader from creating a release that a move deletes.
+    if model.copy_name:
+        await delete_if_stored(feature, model.copy_name)
+        model.copy_name = ""
     await run_resumable_steps(feature, model.all_steps)
     # The next iteration begins with this comparison, after members may have crashed.
     feature.deferred_check = partial(model.compare_queried_fields, feature)
     # Sometimes also try valid and invalid operations on a copy of the state.
     if feature.rng.random() < 0.25:
-        await check_operations(feature, model.exported)
+        await _wait_until_releases_are_stored(feature)
+        model.copy_name = f"copy-{unique_number(feature)}"
+        await check_operations(feature, model.exported, model.copy_name)
+        model.copy_name = ""
+
+
+async def _wait_until_releases_are_stored(feature: FeatureClient) -> None:
+    """Wait until the leader has created the state machines again that earlier moves have deleted."""
+    for release in SUCCESSORS:
+        request = rpc.InspectRequest(machine=release.machine_name)
+        async for _ in poll_until_timeout(feature, waiting_for=f"the creation of {release.machine_name}"):
+            if not isinstance(await send_allowing_rejection(feature, "Inspect", request), RpcError):
+                break
 
 
 def _has_ended_with_failures(rewrite: Any) -> bool:
@@ -118,6 +143,7 @@ class _StockModel:
         self.last_event = 0  # the number of the last event that ``StockA.fill`` has emitted
         self.fired_timer_keys: set[int] = set()  # as of the latest query
         self.exported = rpc.ExportResponse()  # the state just before it last moved to another release
+        self.copy_name = ""  # of a copy of the state that an interrupted check may have left
         # ``all_steps`` sets the other attributes. The index of each list is the key of an item.
         self.rng: Random
         self.release: Any  # the version of the state machine, such as ``StockA``, that has the state now

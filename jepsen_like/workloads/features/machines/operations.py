@@ -152,12 +152,23 @@ def _check_import_progress(feature: FeatureClient, progress: Any, *, rows_sent: 
     feature.check(progress.is_done or (has_all_sent_rows and lacks_rows), text)
 
 
-async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
+async def delete_if_stored(feature: FeatureClient, name: str) -> None:
+    """Delete the state or the unfinished import with this name, if there is one."""
+    deletion = Manage(kind=Manage.DELETE, id=unique_number(feature), machine=name)
+    async for _ in poll_until_timeout(feature, waiting_for=f"the deletion of {name}"):
+        response = await send_allowing_rejection(feature, "Manage", deletion)
+        if not isinstance(response, RpcError):
+            if response.is_done:
+                return
+        elif response.code == Status.NOT_FOUND:
+            return
+
+
+async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse, name: str) -> None:
     """Check that an import reproduces an exported state under a new name, and that a deletion removes it.
 
     No member has a class for that name, and no later check uses it, so a delayed request can do no harm.
     """
-    name = f"copy-{unique_number(feature)}"
     feature.involve(ObjectId.machine(name))
     # An import must keep the position of a subscription, but drop the lock of its consumer.
     consumer_lock = Fence(key=b"lock", create_revision=1, lease=0)

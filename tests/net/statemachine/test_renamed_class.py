@@ -1,0 +1,167 @@
+"""A member's class creates no state machine while that member lacks the class of a stored one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.wire.proto.machines_pb2 import ManageRequest
+from tercet.net.server.machines.rollout import POLL_SECONDS, Rollout
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.evolution.schema import stored_schemas
+
+from tests.support.net.statemachine.operations import rename, send_rows
+
+
+class Seats(tercet.StateMachine):
+    taken: int = 0
+
+    @tercet.command
+    def book(self) -> int:
+        self.taken += 1
+        return self.taken
+
+
+class Car(Seats):
+    pass
+
+
+class Bus(Seats):
+    pass
+
+
+class CarWithOldName(Seats, name="seats"):
+    pass
+
+
+_Test = Callable[[tercet.SimulatedWorld, tercet.Client], Awaitable[None]]
+
+
+def after_first_booking(test: _Test, members: int = 1) -> None:
+    async def main(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=30) as db:
+            assert await db.call(Seats.book) == 1
+            with trio.fail_after(120):
+                await test(world, db)
+
+    tercet.SimulatedWorld(1, members=members, machines=[Seats]).run(main)
+
+
+async def rejection(db: tercet.Client) -> str:
+    with pytest.raises(tercet.Rejected, match="car is not created") as caught:
+        await db.call(Car.book)
+    assert not isinstance(caught.value, tercet.Unavailable)
+    return str(caught.value)
+
+
+async def restart(world: tercet.SimulatedWorld, name: str, *machines: type[Seats]) -> None:
+    world._cluster.reconfigure(name, machines=tuple(map(definition_of, machines)))
+    await world._restart_member(name)
+    await trio.sleep(5 * POLL_SECONDS)
+
+
+def outages(world: tercet.SimulatedWorld) -> dict[str, str]:
+    """Return what fails the leader's health check."""
+    assert world.leader is not None
+    return world._cluster.services[world.leader].rollout.unavailable_machines()
+
+
+def stored_names(world: tercet.SimulatedWorld) -> set[str]:
+    replicas = world._cluster.replicas.values()
+    return {name for replica in replicas for name in stored_schemas(replica.machine.custom.groups)}
+
+
+@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("choice", ["name", "list", "rename", "delete"])
+def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: str) -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        await world.deploy(Car)
+        message = await rejection(db)
+        for advice in ('name="seats"', "list its class too", "rename seats car", "delete seats"):
+            assert advice in message
+        assert outages(world)["car"] in message
+        assert stored_names(world) == {"seats"}
+
+        if choice == "name":
+            await world.deploy(CarWithOldName)
+            assert await db.call(CarWithOldName.book) == 2
+        elif choice == "list":
+            await world.deploy(Car, Seats)
+            assert await db.call(Car.book) == 1
+        else:
+            deletion = ManageRequest(kind="DELETE", id=1, machine="seats")
+            request = rename("seats", "car") if choice == "rename" else deletion
+            assert (await send_rows(db, request, [])).is_done
+            assert await db.call(Car.book) == (2 if choice == "rename" else 1)
+        await trio.sleep(2 * POLL_SECONDS)
+        assert not outages(world)
+
+    after_first_booking(test, members)
+
+
+def test_rolling_deployment_creates_nothing_and_offers_no_deletion_of_a_state_in_use() -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        first, second, last = world._cluster.names
+        await restart(world, first, Car)
+        assert not outages(world)
+        await restart(world, second, Car)
+        assert "delete" not in await rejection(db)
+        assert await db.call(Seats.book) == 2
+
+        # The leader has both classes, but the others do not count toward a majority.
+        await restart(world, last, Car, Seats)
+        assert "delete" not in await rejection(db)
+
+        world._sim.kill(last)  # it may come back with its class
+        await trio.sleep(15)
+        assert "delete" not in await rejection(db)
+        assert stored_names(world) == {"seats"}
+
+    after_first_booking(test, members=3)
+
+
+def test_class_can_be_added_and_another_dropped_afterwards() -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        await world.deploy(Seats, Bus)
+        assert await db.call(Bus.book) == 1
+        await world.deploy(Bus, Car)
+        assert await db.call(Bus.book) == 2
+        await rejection(db)
+
+    after_first_booking(test, members=3)
+
+
+def test_health_check_names_no_stored_state_machine_with_authentication() -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        await world.deploy(Car)
+        (replica,) = world._cluster.replicas.values()
+        rollout = world._cluster.services[world._cluster.names[0]].rollout
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(replica.machine.auth, "enabled", True)
+            rollout._decide(is_complete=True)
+            assert "not created" in outages(world)["car"]
+            assert "seats" not in outages(world)["car"]
+
+    after_first_booking(test)
+
+
+def test_decision_from_outdated_rows_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new leader polls before it has applied the end of its log, which may create a state machine."""
+
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        await world.deploy(Car)
+        decide = Rollout._decide
+
+        def decide_without_rows(rollout: Rollout, *, is_complete: bool) -> None:
+            with monkeypatch.context() as patch:
+                patch.setattr(rollout._replica.machine.custom, "groups", {})
+                decide(rollout, is_complete=is_complete)
+
+        monkeypatch.setattr(Rollout, "_decide", decide_without_rows)
+        await trio.sleep(3 * POLL_SECONDS)
+        assert stored_names(world) == {"seats"}
+
+    after_first_booking(test)
