@@ -9,7 +9,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     backend_schema
     machine
     start
-    state_hash  repair  stored_identity
+    state_hash  repair  revision_raise  stored_identity
     auth  apply_version  lifecycle  alarms  machine_rows  versions  v2  force_new_cluster
     lease  members  incarnation_rule
     command

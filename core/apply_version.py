@@ -29,12 +29,16 @@ INITIAL: Final = 4
 CHECKSUM_SUM: Final = 9
 #: With auth, the permissions of a job table protect the leases of its workers (``lease.workers``).
 GUARDED_WORKERS: Final = 11
+#: A restored or recovered node raises its revision (``core.revision_raise``).
+RAISED_REVISION: Final = 11
+#: The removal of a member stores whether it is a repair (``members.RemovalReason``).
+REMOVAL_REASONS: Final = 11
 #: The versions that this build can apply. Only those on which code branches have a name.
 #: docs/reference/members.md lists what each one changed.
-SUPPORTED: Final = range(INITIAL, GUARDED_WORKERS + 1)
+SUPPORTED: Final = range(INITIAL, REMOVAL_REASONS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
-INTRODUCED_IN: Final[dict[int, int]] = {}
+INTRODUCED_IN: Final[dict[int, int]] = {Command.RAISE_REVISION: RAISED_REVISION}
 
 _BUCKET: Final = "apply_version"
 _KEY: Final = b"active"

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from struct import Struct as Layout
 
 import msgspec
@@ -61,6 +61,14 @@ class MemberCommand(IntEnum):
     REMOVE = 46
     UPDATE = 47
     PROMOTE = 48
+
+
+class RemovalReason(StrEnum):
+    """Why a member was removed. The value is stored in its row."""
+
+    UNKNOWN = "removed"  # before the apply version ``REMOVAL_REASONS``
+    REPAIR = "repair"  # it was damaged, and its node may join again (``core.repair``)
+    OTHER = "other"
 
 
 #: The command header of a bootstrap entry: it adds a member, and has no proposer and no sequence number.
@@ -127,12 +135,21 @@ class Members:
     """The members by id, and the removed ids. Only the state machine modifies it.
 
     ``version`` increases with every change, so that drivers can detect changes cheaply.
+
+    Args:
+        records_reasons: Returns whether the active apply version stores the reason for a removal.
     """
 
-    def __init__(self, record_change: RecordChange = _discard_change) -> None:
+    def __init__(
+        self,
+        record_change: RecordChange = _discard_change,
+        records_reasons: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._members: dict[int, MemberView] = {}
         self._record_change = record_change
+        self._records_reasons = records_reasons
         self.removed: dict[int, None] = {}
+        self.removal_reasons: dict[int, RemovalReason] = {}  # those that are known
         self.version = 0
 
     # ---- reads
@@ -148,6 +165,10 @@ class Members:
     def get(self, member_id: int) -> MemberView | None:
         """Return the member with this id, or None if it is unknown or removed."""
         return self._members.get(member_id)
+
+    def is_no_repair(self, member_id: int) -> bool:
+        """Return whether a member is known to have been removed for another reason than a repair."""
+        return self.removal_reasons.get(member_id) is RemovalReason.OTHER
 
     def digest(self) -> bytes:
         """Return a hash of the membership, for ``conditional_change``. It is equal on all members."""
@@ -181,7 +202,12 @@ class Members:
         self.version += 1
 
     def _load_removed(self, key: bytes, value: bytes) -> None:
-        self.removed[int.from_bytes(key, "big")] = None
+        self._note_removal(int.from_bytes(key, "big"), RemovalReason(value.decode()))
+
+    def _note_removal(self, member_id: int, reason: RemovalReason) -> None:
+        self.removed[member_id] = None
+        if reason is not RemovalReason.UNKNOWN:
+            self.removal_reasons[member_id] = reason
         self.version += 1
 
     # ---- command handlers
@@ -201,14 +227,13 @@ class Members:
         self._record_change("members", member.id.to_bytes(8, "big"), member.encode())
         self.version += 1
 
-    def _delete_member(self, member_id: int) -> None:
+    def _delete_member(self, member_id: int, reason: RemovalReason) -> None:
         """Remove a member and record its ID as removed, so that the ID can never return."""
         key = member_id.to_bytes(8, "big")
         del self._members[member_id]
-        self.removed[member_id] = None
+        self._note_removal(member_id, reason)
         self._record_change("members", key, None)
-        self._record_change("members_removed", key, b"removed")
-        self.version += 1
+        self._record_change("members_removed", key, reason.encode())
 
     def _add(self, payload: bytes) -> tuple[bytes, Delta]:
         """Add a member, unless its ID or a peer URL is taken, or it would exceed the limit on learners."""
@@ -231,7 +256,11 @@ class Members:
         self._check_condition(payload)
         member_id = rpc.MemberRemoveRequest.FromString(payload).ID
         self._require(member_id)
-        self._delete_member(member_id)
+        reason = RemovalReason.UNKNOWN
+        if self._records_reasons():
+            is_repair = internal.MemberLifecycle.FromString(payload).is_repair
+            reason = RemovalReason.REPAIR if is_repair else RemovalReason.OTHER
+        self._delete_member(member_id, reason)
         return list_body(self), ()
 
     def _promote(self, payload: bytes) -> tuple[bytes, Delta]:
@@ -299,15 +328,22 @@ def added_member(member: rpc.Member, max_learners: int) -> bytes:
     return member.SerializeToString() + internal.MemberLimits(max_learners=max_learners).SerializeToString()
 
 
-def conditional_change(command: MemberCommand, member: MemberView, digest: bytes) -> bytes:
-    """Return the payload of a command that takes effect only if the membership still has ``digest``."""
+def conditional_change(
+    command: MemberCommand, member: MemberView, digest: bytes, *, is_repair: bool = False
+) -> bytes:
+    """Return the payload of a command that takes effect only if the membership still has ``digest``.
+
+    Args:
+        is_repair: Marks a removal. Older apply versions ignore that in every build, so the leader need not
+            know which version will be active at the entry's index.
+    """
     if command == MemberCommand.ADD:
         request = member.encode()
     elif command == MemberCommand.UPDATE:
         request = rpc.MemberUpdateRequest(ID=member.id, peerURLs=member.peer_urls).SerializeToString()
     else:  # a promotion has the same layout
         request = rpc.MemberRemoveRequest(ID=member.id).SerializeToString()
-    return request + internal.MemberLifecycle(if_membership=digest).SerializeToString()
+    return request + internal.MemberLifecycle(if_membership=digest, is_repair=is_repair).SerializeToString()
 
 
 def _max_learners(payload: bytes) -> int:

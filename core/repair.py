@@ -7,6 +7,8 @@ Invariants:
 
 - Remove first, move second. Until its removal is final, the data stays in place and may still start, so a
   passing misread costs no vote.
+- Only a removal that the cluster has recorded as a repair lets the node return. Under an older apply version,
+  which records no reason, the node relies on its own record of its request.
 - A node gives up only its own place: its cluster, ID, incarnation, name and address must all match.
 - Only the build that has last loaded the data may condemn it, and the leader first verifies its own copy. So
   neither an upgrade nor a faulty check gives up all copies in turn.
@@ -111,7 +113,8 @@ def decide_damaged(
             return Stop(f"{node.name} has another incarnation, which may lack writes that this data has")
     if any(node.has_removed_sender for node in nodes):
         # A member that an operator has removed must not return.
-        return Removed() if has_requested else Stop("it was removed from the cluster")
+        is_repair = has_requested and not any(node.is_no_repair for node in nodes)
+        return Removed() if is_repair else Stop("it was removed from the cluster")
     for node in nodes:
         member = node.member(own.member_id)
         # Without the member, a removal is not final yet. A request now would make an operator's removal
@@ -150,7 +153,10 @@ def decide_repair(leader: NodeReport, node: NodeReport) -> Change | Wait | None:
     if node.is_running and missing:
         return Wait(f"{missing[0]} is listed, but is no voter: wait for its join, or restart this member")
     # A removal must not strand the node, so it needs all that the later join needs.
-    return decide_join(leader.members, replace(node, member_id=0), absent=[member.id])
+    decision = decide_join(leader.members, replace(node, member_id=0), absent=[member.id])
+    if isinstance(decision, Change) and decision.member.id == member.id:
+        return replace(decision, is_repair=True)
+    return decision
 
 
 def has_quorum_without(member_id: int, stored_indexes: Mapping[int, int], index: int) -> bool:

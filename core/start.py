@@ -342,7 +342,8 @@ def _find_repair(stored: Stored, settings: Settings) -> Repair | None:
     if exclusion is None:
         return Repair(stored.voter, is_removed=False)
     # Any other diagnosis has its own advice. A member that an operator has removed must not return.
-    is_own_removal = exclusion.cause == Cause.REMOVED and _has_requested_removal(stored.voter, settings)
+    may_be_repair = exclusion.cause == Cause.REMOVED and not exclusion.is_no_repair
+    is_own_removal = may_be_repair and _has_requested_removal(stored.voter, settings)
     return Repair(stored.voter, is_removed=True) if is_own_removal else None
 
 
@@ -362,6 +363,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     is_removed: bool = False  # from its own log or from a peer
     has_applied_removal: bool = False
     is_removal_final: bool = False  # a remaining voter has saved it
+    is_no_repair: bool = False  # the cluster has recorded another reason for the removal
 
 
 class Done(Struct, frozen=True):
@@ -399,7 +401,9 @@ def decide_exit(
     if stored.identity.stage_of(member_id) is not None:  # it was removed before it became a voter
         return Rejoin() if outcome.is_removal_final or outcome.has_applied_removal else Done()
     # Until the removal is final, the last voter may need this member's vote.
-    removal = Exclusion(member_id, Cause.REMOVED, REMOVED) if outcome.is_removal_final else None
-    if stored.voter is not None and _has_requested_removal(stored.voter, settings):
+    removal = None
+    if outcome.is_removal_final:
+        removal = Exclusion(member_id, Cause.REMOVED, REMOVED, is_no_repair=outcome.is_no_repair)
+    if stored.voter and _has_requested_removal(stored.voter, settings) and not outcome.is_no_repair:
         return AwaitRestart(stored.voter.damage, removal)
     return Done() if removal is None else Exclude(removal)

@@ -161,7 +161,8 @@ def _sources(machine: _State) -> Iterator[_Source]:
     yield _component("apply version", enumerate((machine.apply_version.active,)))
     yield _component("incarnation", enumerate((machine.incarnation.id,)))
     yield _component("members", enumerate(machine.members.all()), _without_initial_name)
-    yield _component("removed members", machine.members.removed.items())
+    reasons = machine.members.removal_reasons
+    yield _component("removed members", ((key, reasons.get(key)) for key in machine.members.removed))
     yield _component("auth", enumerate((auth.enabled, auth.revision)))
     yield _component("auth users", auth.users.items(), _without_password)
     yield _component("auth roles", auth.roles.items(), encode_role)

@@ -27,6 +27,7 @@ class Exclusion(msgspec.Struct, frozen=True):
     message: str  # of the original error
     #: The peers' view: of all members if the data is missing, or of this member if it has moved.
     members: tuple[MemberView, ...] = ()
+    is_no_repair: bool = False  # the cluster has recorded another reason for the removal
 
     @property
     def moved(self) -> MemberView | None:

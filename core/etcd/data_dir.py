@@ -67,7 +67,9 @@ def restored_buckets(
         name: bucket.items for name, bucket in source_buckets.items() if not name.startswith(omitted)
     }
     if bump:
-        last_skipped = encode_revision(source.last_revision() + bump, 0)
+        # After a raise of the revision, the compacted one can be far above that of the last key.
+        revision = max(source.last_revision(), source.state().compacted)
+        last_skipped = encode_revision(revision + bump, 0)
         meta[b"scheduledCompactRev"] = last_skipped
         empty_tombstone = (last_skipped + b"t", b"")
         buckets[b"key"] = partial(_followed_by, buckets.get(b"key", no_entries), empty_tombstone)

@@ -4,6 +4,8 @@ A request that changes nothing does not create a revision, so every revision abo
 is indexed by revision. It stores only keys; events are looked up in each key's history. Entries are dropped
 one at a time, and their space is reclaimed rarely enough for an amortized constant cost.
 
+Only a raise of the revision (``skip_to``) leaves a gap. It can have any size, so no loop may visit it.
+
 A watcher that catches up needs only the changes in its range. The first one that reads an aligned block of
 revisions sorts the block's keys (``block_at``), and all others search them.
 """
@@ -11,7 +13,7 @@ revisions sorts the block's keys (``block_at``), and all others search them.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
@@ -39,14 +41,26 @@ class Block(NamedTuple):
         return self.keys[low:high]
 
 
+class _Run(NamedTuple):
+    """The entries of consecutive revisions before a gap."""
+
+    base: int  # the revision of the first one
+    entries: list[Keys]
+
+    @property
+    def end(self) -> int:
+        return self.base + len(self.entries)
+
+
 class ChangeLog:
     """The changed keys by revision. ``first`` is the oldest retained revision."""
 
-    __slots__ = ("_base", "_blocks", "_entries", "_last_sorted", "first")
+    __slots__ = ("_base", "_blocks", "_earlier", "_entries", "_last_sorted", "first")
 
     def __init__(self, first: int = 2) -> None:
         self._entries: list[Keys] = []
         self._base = first  # the revision of _entries[0]
+        self._earlier: list[_Run] = []  # the retained revisions before ``_base``, oldest first
         self._blocks: dict[tuple[int, int], Block | None] = {}  # by last revision and size; None: too large
         self._last_sorted = 0  # the newest revision whose keys are known to be in ascending order
         self.first = first
@@ -60,6 +74,27 @@ class ChangeLog:
         """Record the keys that the next revision changed."""
         self._entries.append(keys)
 
+    def skip_to(self, revision: int) -> None:
+        """Record that the next revision is ``revision``, at least ``end``, and that it changed no key."""
+        if self.first < self.end:
+            self._earlier.append(_Run(self._base, self._entries))
+        else:
+            self.first = revision
+        self._base = revision
+        self._entries = [()]
+
+    def after_gap(self, revision: int) -> int:
+        """Return ``revision``, or the first one after the gap that contains it."""
+        for run in self._earlier:
+            if revision < run.end:
+                return max(revision, run.base)
+        return max(revision, self._base)
+
+    def between(self, first: int, last: int) -> Iterator[int]:
+        """Iterate over the revisions from ``first`` to ``last``, without those in gaps."""
+        earlier = [range(max(first, run.base), min(last + 1, run.end)) for run in self._earlier]
+        return chain(*earlier, range(max(first, self._base), last + 1))
+
     def mark_sorted(self) -> None:
         """Record that the keys of the newest revision are in ascending order."""
         self._last_sorted = self.end - 1
@@ -68,7 +103,7 @@ class ChangeLog:
         """Return the keys that the revisions ``first`` to ``last`` changed, in ascending order."""
         if first == last == self._last_sorted:
             return self.keys_at(last)
-        return sorted(chain.from_iterable(map(self.keys_at, range(first, last + 1))))
+        return sorted(chain.from_iterable(map(self.keys_at, self.between(first, last))))
 
     def keys_at(self, revision: int) -> tuple[bytes, ...]:
         """Return the keys that ``revision`` (``first`` .. ``end - 1``) changed, ordered by ``sub``.
@@ -76,8 +111,15 @@ class ChangeLog:
         A key's position is its ``sub``, except in the compacted revision of data from etcd, whose compaction
         may have dropped some records of that revision.
         """
-        keys = self._entries[revision - self._base]
+        position = revision - self._base
+        keys = self._entries[position] if position >= 0 else self._earlier_keys_at(revision)
         return keys if type(keys) is tuple else (keys,)  # type: ignore[return-value]
+
+    def _earlier_keys_at(self, revision: int) -> Keys:
+        for run in self._earlier:
+            if run.base <= revision < run.end:
+                return run.entries[revision - run.base]
+        return ()
 
     def has_more_changes(self, revision: int, changes: int) -> bool:
         """Return whether the revisions from ``revision`` on have more than ``changes`` changes in total."""
@@ -122,8 +164,12 @@ class ChangeLog:
     def forget(self, revision: int) -> None:
         """Drop ``revision``, which must equal ``first``."""
         assert revision == self.first
-        self._entries[revision - self._base] = ()
-        self.first = revision + 1
+        self.first = self.after_gap(revision + 1)
+        if not self._earlier:
+            self._entries[revision - self._base] = ()
+        elif self.first >= self._earlier[0].end:
+            del self._earlier[0]
+            self._blocks.clear()  # some may end in the gap
         if self._blocks and self.first % _BLOCK_REVISIONS == 0:  # ``revision`` was the last of a block
             self._blocks.pop((revision, _BLOCK_REVISIONS), None)
             self._blocks.pop((revision, _BLOCK_REVISIONS * _BLOCK_REVISIONS), None)

@@ -63,8 +63,8 @@ _TRIM_RECORDS: Final = 1_000
 class Store:
     """Every key at every revision since the last compaction.
 
-    Only ``advance`` and ``compact`` change the logical state. ``fresh`` and ``dropped`` hold the records
-    added, and those dropped by ``purge``, since the last ``take_fresh``.
+    Only ``advance``, ``compact`` and ``skip_to`` change the logical state. ``fresh`` and ``dropped`` hold the
+    records added, and those dropped by ``purge``, since the last ``take_fresh``.
     """
 
     __slots__ = (
@@ -169,7 +169,7 @@ class Store:
 
     def keys_changed(self, first: int, last: int) -> Iterator[bytes]:
         """Yield the key of each change in revisions ``first`` (at least 2, and pinned) to ``last``."""
-        for revision in range(first, last + 1):
+        for revision in self._changes.between(first, last):
             yield from self._changes.keys_at(revision)
 
     def sorted_keys_changed(self, first: int, last: int) -> Sequence[bytes]:
@@ -309,7 +309,7 @@ class Store:
         """
         histories = self._histories
         keys_at = self._changes.keys_at
-        for revision in range(first, last + 1):
+        for revision in self._changes.between(first, last):
             for sub, key in enumerate(keys_at(revision)):
                 history = histories[key]
                 record = history[-1]
@@ -418,6 +418,7 @@ class Store:
         scan_until = 0  # the last revision of a block in which too many keys match
         # The first iteration always runs, so that the caller makes progress even with a limit of 0.
         while revision <= self.revision and (work < limit or not work):
+            revision = self._changes.after_gap(revision)
             if revision > scan_until:
                 block, sorted_changes = self._changes.block_at(revision)
                 if block is not None:
@@ -567,6 +568,13 @@ class Store:
         """
         assert self.compacted < revision <= self.revision
         self.compacted = revision
+
+    def skip_to(self, revision: int) -> None:
+        """Make ``revision``, which must be above the current one, both current and compacted."""
+        assert revision > self.revision
+        self._changes.skip_to(revision)
+        self.revision = revision
+        self.compact(revision)
 
     def purge(self, limit: int) -> bool:
         """Do one step of physical compaction: examine or drop about ``limit`` records (at most 1,000 more).

@@ -111,6 +111,7 @@ class HelloReject(_Frame, frozen=True, array_like=True, tag="Refusal"):
     wrong_member: bool = False  # the dialer has reached another member of its cluster
     claim: Claim | None = None  # the acceptor's, if it conflicts with the dialer's
     has_leader: bool = False  # with ``claim``: as in ``Hello``
+    is_no_repair: bool = False  # with ``removed``: the cluster has recorded another reason than a repair
 
 
 class Inquiry(_Frame, frozen=True, array_like=True, tag="Inquiry"):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from tercet.core.errors import Corruption, Damaged, InconsistentData
 from tercet.core.incarnation import Claim
+from tercet.core.revision_raise import is_raise_due
 from tercet.core.start import (
     AwaitRestart,
     Bootstrap,
@@ -48,6 +49,7 @@ from ..directory.side_files import PEERS, VOTER, StoredPeers
 from ..replica.replica import Replica
 from ..startup.migrate import import_etcd
 from ..startup.recovery import BootstrapResult, RecoveredState, recover
+from ..startup.revision_raise import append_raise
 from ..world import World
 from .bootstrap import AlreadyStarted, BootstrapError, plan_first_start, plan_restart
 from .discovery import join_discovery
@@ -235,7 +237,17 @@ class Starter:
         claims = {}
         if confirms_address:
             claims = await confirm_address(world, config, self._listeners, start.identity, recovered)
+        # Only now, because the previous incarnation may have served while this node waited.
+        if self._needs_raise(start.identity.member_id, recovered):
+            recovered = await append_raise(world, recovered, config.max_apply_version)
         return LoadedMember(config, start, recovered, is_joining, self._ignored_force_reason, claims)
+
+    def _needs_raise(self, member_id: int, recovered: RecoveredState) -> bool:
+        """Return whether this is a node, and the only member of a restore or a recovery that is unused."""
+        is_node = self._config.is_embedded or bool(self._config.peers)
+        if not is_node or not is_raise_due(recovered.claim.incarnation, recovered.state.log):
+            return False
+        return [member.id for member in latest_members(recovered).all()] == [member_id]
 
     def _record_start(self, start: BootstrapResult, claim: Claim) -> bool:
         """Bring the side files up to date with the loaded data. Return whether the node is still joining."""
@@ -269,6 +281,7 @@ def record_exit(
         is_removed=replica.removal.noticed.is_set(),
         has_applied_removal=replica.member_id in replica.machine.members.removed,
         is_removal_final=replica.removal.confirmed.is_set(),
+        is_no_repair=replica.removal.is_no_repair or replica.machine.members.is_no_repair(replica.member_id),
     )
     directory = config.directory(world)
     stored = Stored(paths=config.paths)

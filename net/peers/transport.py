@@ -547,7 +547,7 @@ class Peers:
                 if url in self._member_urls or url in peer.configured_urls:
                     self._guard.on_claim_at(url, response.claim)
             if response.removed:
-                self._replica.removal.confirm()
+                self._replica.removal.confirm(is_no_repair=response.is_no_repair)
             if response.wrong_member:
                 # Another member listens at the peer's URL. If the two have swapped addresses, the peer is
                 # at that member's URL, so try the URLs of all members.

@@ -17,6 +17,8 @@ class Removal:
         self.released = trio.Event()
         #: Whether this member was the leader when it applied its own removal.
         self.was_leader = False
+        #: Whether a voter has reported that the cluster has recorded another reason than a repair.
+        self.is_no_repair = False
 
     def on_applied(self, *, is_leader: bool) -> None:
         """Record that the applied membership lacks this member for good."""
@@ -24,8 +26,9 @@ class Removal:
             self.was_leader = is_leader
             self.noticed.set()
 
-    def confirm(self) -> None:
+    def confirm(self, *, is_no_repair: bool = False) -> None:
         """Record that a remaining voter has saved the removal."""
+        self.is_no_repair |= is_no_repair
         self.confirmed.set()
         self.release()
 

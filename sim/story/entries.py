@@ -51,6 +51,7 @@ _PAYLOADS: Final[dict[int, type[Message]]] = {
 }
 _COMPONENTS: Final[dict[int, Component]] = {
     Command.COMPACTION: Component.COMPACTION,
+    Command.RAISE_REVISION: Component.COMPACTION,
     Command.ALARM: Component.ALARMS,
     Command.CAPTURE_STATE: Component.ALARMS,
     Command.MEMBER_ADD: Component.MEMBERSHIP,

@@ -123,7 +123,7 @@ def test_every_command_is_classified_for_the_corrupt_alarm() -> None:
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
     unrelated = {
         Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, *versions,
-        Command.CAPTURE_STATE, Command.APPLY_VERSION, Command.INCARNATION,
+        Command.CAPTURE_STATE, Command.APPLY_VERSION, Command.INCARNATION, Command.RAISE_REVISION,
     }  # fmt: skip
     assert {int(kind) for kind in Command} == {*map(int, rejected | unrelated), *map(int, MemberCommand)}
 

@@ -90,6 +90,8 @@ def state_of(machine: Replayed) -> dict[str, Any]:
         "v2": [[tree.nodes[path] for path in sorted(tree.nodes)] for tree in (v2.tree, v2.secrets)],
         "machines": {name: machine.rows_of(name) for name in sorted(machine.custom.groups)},
     }
+    if machine.members.removal_reasons:
+        state["removal reasons"] = sorted(machine.members.removal_reasons.items())
     return dict(msgspec.json.decode(msgspec.json.encode(state)))
 
 
@@ -120,7 +122,7 @@ def step(machine: Replayed, entry: Entry) -> bytes:
     return msgspec.json.encode(
         Step(
             command_of(entry), entry, outcome.revision, machine.v2.index,
-            {name: found for name, found in hashes_of(machine).items() if found != before[name]},
+            {name: found for name, found in hashes_of(machine).items() if found != before.get(name)},
             code_of(outcome.error),
             body_of(machine, outcome),
             [event.record.data for event in outcome.events] + v2_events,

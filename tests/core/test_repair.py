@@ -67,6 +67,7 @@ def test_node_moves_its_data_only_after_a_final_removal_that_it_has_requested() 
     assert isinstance(decide(without_node, has_requested=True), Wait)
     assert isinstance(decide(final), Stop)
     assert decide(final, has_requested=True) == Removed()
+    assert isinstance(decide(replace(final, is_no_repair=True), has_requested=True), Stop)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,7 @@ def test_node_moves_its_data_only_after_a_final_removal_that_it_has_requested() 
 )
 def test_node_gives_up_only_its_own_place(change: dict[str, Any]) -> None:
     node = replace(DAMAGED, **change)
-    assert decide_repair(LEADER, DAMAGED) == Change(MemberCommand.REMOVE, MEMBERS[2])
+    assert decide_repair(LEADER, DAMAGED) == Change(MemberCommand.REMOVE, MEMBERS[2], is_repair=True)
     assert isinstance(decide(LEADER, node), Stop)
     assert isinstance(decide_repair(LEADER, node), Wait)
 

@@ -125,6 +125,27 @@ class LeaseExpire(_message.Message):
 Global___LeaseExpire: _TypeAlias = LeaseExpire  # noqa: Y015
 
 @_typing.final
+class RaiseRevision(_message.Message):
+    """Skips to a revision and compacts the earlier ones, unless the store has reached it (core.revision_raise)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseRevision: _TypeAlias = RaiseRevision  # noqa: Y015
+
+@_typing.final
 class MemberLimits(_message.Message):
     """What follows the member in the command that adds one. The fields do not clash with etcdserverpb.Member's:
     the two are read from the same bytes.
@@ -156,8 +177,11 @@ class MemberLifecycle(_message.Message):
 
     IF_MEMBERSHIP_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
+    IS_REPAIR_FIELD_NUMBER: _builtins.int
     if_membership: _builtins.bytes
     """the command is rejected unless the membership has this digest; empty: any"""
+    is_repair: _builtins.bool
+    """a removal replaces a damaged member (core.repair)"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the names in the member's --peers"""
@@ -167,10 +191,11 @@ class MemberLifecycle(_message.Message):
         *,
         if_membership: _builtins.bytes = ...,
         peers: _abc.Iterable[_builtins.str] | None = ...,
+        is_repair: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_membership", b"if_membership", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_membership", b"if_membership", "is_repair", b"is_repair", "peers", b"peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,7 +65,7 @@ READ_METHODS: Final = frozenset(
 UNAUDITED_COMMANDS: Final = frozenset({
     auth.STATUS, auth.USER_GET, auth.USER_LIST, auth.ROLE_GET, auth.ROLE_LIST,
     Command.LEASE_CHECKPOINT, Command.CLUSTER_VERSION, Command.MEMBER_ATTRIBUTES, Command.CAPTURE_STATE,
-    Command.APPLY_VERSION, Command.INCARNATION,
+    Command.APPLY_VERSION, Command.INCARNATION, Command.RAISE_REVISION,
     auth.AUTHENTICATE, Command.MACHINE_WRITES,
 })  # fmt: skip
 

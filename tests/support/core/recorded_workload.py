@@ -14,7 +14,13 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
-from tercet.core.apply_version import GUARDED_WORKERS, INTRODUCED_IN, encode_activation
+from tercet.core.apply_version import (
+    GUARDED_WORKERS,
+    INTRODUCED_IN,
+    RAISED_REVISION,
+    REMOVAL_REASONS,
+    encode_activation,
+)
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
 from tercet.core.auth.values import Identity
 from tercet.core.incarnation import Incarnation
@@ -86,6 +92,10 @@ def _requests(machine: Machine, version: int) -> Iterator[Request]:
         yield from _one_of_each(machine, version)
         yield Command.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=2, alarm=alarm)
     yield from _auth(machine, version)
+    if version >= REMOVAL_REASONS:
+        yield from _repair(machine)
+    if version >= RAISED_REVISION:
+        yield from _raises(machine)
 
 
 def _cluster() -> Iterator[Request]:
@@ -113,6 +123,21 @@ def _lifecycle(machine: Machine) -> Iterator[Request]:
         for digest in (b"outdated", machine.members.digest()):
             yield Command(command), conditional_change(command, node, digest)
         yield Command.MEMBER_ATTRIBUTES, internal.MemberAttributes(member_id=20, name="n20", peers=["n20"])
+
+
+def _repair(machine: Machine) -> Iterator[Request]:
+    node = MemberView(21, "n21", ("http://n21:2380",), peers=("n1", "n21"))
+    yield Command.MEMBER_ADD, conditional_change(MemberCommand.ADD, node, machine.members.digest())
+    digest = machine.members.digest()
+    yield Command.MEMBER_REMOVE, conditional_change(MemberCommand.REMOVE, node, digest, is_repair=True)
+
+
+def _raises(machine: Machine) -> Iterator[Request]:
+    """Yield targets below, at and above the revision, and above the limit. A write follows each."""
+    for offset in (-1, 0, 1, NOW // 1000, 1 << 62):
+        yield Command.RAISE_REVISION, internal.RaiseRevision(revision=machine.revision + offset)
+        yield Command.PUT, rpc.PutRequest(key=b"a", prev_kv=True)
+    yield Command.RAISE_REVISION, b"\xff"
 
 
 def _leases() -> Iterator[Request]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import trio
 
 import tercet
 from tercet.core import rpc_errors
+from tercet.core.apply_version import REMOVAL_REASONS
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.net.membership.lifecycle.running import Lifecycle
@@ -307,9 +309,11 @@ async def test_damaged_member_that_leaves_does_not_return(site: Deployment) -> N
     assert not is_moved(site, node)
 
 
-async def remove_after_rejected_repair(site: Deployment, *, is_stopped_first: bool = False) -> Node:
+async def remove_after_rejected_repair(
+    site: Deployment, *, is_stopped_first: bool = False, version: int = 0
+) -> Node:
     """As an operator, remove a damaged member whose repair the leader rejects. Return its exited node."""
-    leader, node, _, absent = await found(site, "abcd", **SCRUB)
+    leader, node, _, absent = await found(site, "abcd", max_apply_version=version, **SCRUB)
     site.world._cluster.allow_removal(absent.host)
     site.world._cluster.allow_removal(node.host)
     await site.stop(absent)
@@ -329,15 +333,20 @@ async def remove_after_rejected_repair(site: Deployment, *, is_stopped_first: bo
 async def test_member_that_an_operator_removes_after_a_rejected_repair_does_not_return(
     site: Deployment, is_stopped_first: bool
 ) -> None:
-    node = await remove_after_rejected_repair(site, is_stopped_first=is_stopped_first)
+    version = REMOVAL_REASONS - 1  # only the node's own record counts
+    node = await remove_after_rejected_repair(site, is_stopped_first=is_stopped_first, version=version)
     assert "Start it again" not in str(node.error)
     await site.start(node)
     await site.until(lambda: node.has_exited or is_moved(site, node))
     assert not is_moved(site, node)
 
 
+@pytest.mark.parametrize("version", [REMOVAL_REASONS - 1, REMOVAL_REASONS])
+@pytest.mark.parametrize("is_stopped_first", [False, True])
 @simulated
-async def test_rejection_does_not_withdraw_an_earlier_request_with_unknown_outcome(site: Deployment) -> None:
+async def test_removal_after_a_request_with_unknown_outcome_is_a_repair_only_without_a_recorded_reason(
+    site: Deployment, is_stopped_first: bool, version: int
+) -> None:
     request_repair = Lifecycle.request_repair
     errors = [rpc_errors.TIMEOUT.fresh()]
 
@@ -347,10 +356,45 @@ async def test_rejection_does_not_withdraw_an_earlier_request_with_unknown_outco
         await request_repair(lifecycle)
 
     with replaced(Lifecycle, "request_repair", time_out_once):
-        # The member cannot distinguish this removal from a late effect of its first request.
-        node = await remove_after_rejected_repair(site)
+        node = await remove_after_rejected_repair(site, is_stopped_first=is_stopped_first, version=version)
+        if version < REMOVAL_REASONS:
+            # The member cannot distinguish this removal from a late effect of its first request.
+            await site.start(node)
+            await site.until(lambda: is_moved(site, node))
+            return
+        assert "Start it again" not in str(node.error)
+        for _ in range(2):
+            await site.start(node)
+            await site.until(lambda: node.has_exited or is_moved(site, node))
+            assert not is_moved(site, node)
+
+
+@pytest.mark.parametrize("address", ["stored", "other"])
+@simulated
+async def test_intact_member_with_an_old_request_does_not_return_after_an_operators_removal(
+    site: Deployment, address: str
+) -> None:
+    leader, node, _ = await found(site)
+    member_id = node.member.member_id
+    site.world._cluster.allow_removal(node.host)
+    await site.stop(node)
+    if address == "other":  # it then learns of its removal before it runs
+        node = await site.move(node)
+    voter_file = Path("state/member/voter")
+    host = site.world.host(node.host)
+    voter = json.loads(await host.run(voter_file.read_text)) | {
+        "damage": "misread",
+        "requester_url": node.url,
+    }
+    await host.run(voter_file.write_text, json.dumps(voter))
+    await host.run(os.sync)
+    async with site.connect(leader) as db:
+        await db.remove_member(member_id)
+    await site.until(lambda: site.world._cluster.parts[leader.host].committer.unsaved_bytes() == 0)
+    for _ in range(2):
         await site.start(node)
-        await site.until(lambda: is_moved(site, node))
+        await site.until(lambda: node.has_exited or is_moved(site, node))
+        assert not is_moved(site, node)
 
 
 @simulated

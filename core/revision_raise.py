@@ -1,0 +1,64 @@
+"""Raise the revision after a restore or a recovery, so that no fencing token is issued twice.
+
+Such an incarnation cannot know how far its predecessor has counted. But no cluster makes a change per
+microsecond, so the Unix time in microseconds exceeds every earlier revision, also after a second restore of
+one file. The earlier revisions are compacted, which makes etcd's clients read their keys again.
+
+The only member writes the entries to its WAL before it takes part in Raft (``net.startup.revision_raise``).
+They then precede every request, and the ``StartupGate`` waits for them.
+
+Invariant: the log alone says whether the raise is due. After a crash, the log has a prefix of these entries,
+and the raise is the last of them. So it happens once, and never in an incarnation that has served.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .apply_version import RAISED_REVISION, encode_activation
+from .command import Command, encode_command
+from .incarnation import Incarnation
+from .raft.log import Log
+from .raft.types import Entry, EntryKind
+from .wire.proto import internal_pb2 as internal
+
+#: The highest target. It leaves half of the signed 64-bit revisions, however wrong the clock is.
+TARGET_MAX: Final = 1 << 62
+_PREPARATIONS: Final = (Command.INCARNATION, Command.APPLY_VERSION)
+
+
+def is_raise_due(incarnation: Incarnation, log: Log) -> bool:
+    """Return whether ``incarnation``, the latest in ``log``, is restored or recovered, and still unused."""
+    if not (incarnation.ancestors or incarnation.origin):
+        return False
+    if incarnation.id and incarnation.index < log.base_index:
+        return False  # the log has been truncated since it started
+    first = max(incarnation.index, log.base_index + 1)
+    return all(_is_preparation(log.entry(index)) for index in range(first, log.last_index + 1))
+
+
+def _is_preparation(entry: Entry) -> bool:
+    return entry.kind == EntryKind.NORMAL and (not entry.data or entry.data[0] in _PREPARATIONS)
+
+
+def target_at(now: float) -> int:
+    """Return the revision for the Unix time ``now``, in seconds."""
+    return max(0, min(int(now * 1e6), TARGET_MAX))
+
+
+def raise_entries(log: Log, member_id: int, proposal: Incarnation | None, target: int) -> tuple[Entry, ...]:
+    """Return the entries that the only member appends to ``log``. No other log has their indexes yet.
+
+    Args:
+        proposal: The incarnation to start; None if the log has one.
+    """
+    commands = [
+        (Command.APPLY_VERSION, encode_activation(RAISED_REVISION, (member_id,))),  # the data may be older
+        (Command.RAISE_REVISION, internal.RaiseRevision(revision=target).SerializeToString()),
+    ]
+    if proposal is not None:
+        commands.insert(0, (Command.INCARNATION, proposal.encode()))
+    return tuple(
+        Entry(log.last_term, index, encode_command(kind, member=0, sequence=0, payload=payload))
+        for index, (kind, payload) in enumerate(commands, log.last_index + 1)
+    )

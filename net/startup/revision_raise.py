@@ -1,0 +1,51 @@
+"""Write the entries of ``core.revision_raise`` at the start of a node."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import msgspec
+
+from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.incarnation import Incarnation
+from tercet.core.incarnation_rule import claim_of
+from tercet.core.revision_raise import raise_entries, target_at
+
+from ..replica.incarnation_guard import new_incarnation_id
+from ..world import World
+from .recovery import RecoveredState
+
+_REMEDY = "fencing tokens may repeat: stop the old holders of locks, and reset the tokens that others store"
+
+
+async def append_raise(world: World, recovered: RecoveredState, max_apply_version: int) -> RecoveredState:
+    """Make the raise durable in the WAL of the only member, and return the state with the longer log.
+
+    Args:
+        max_apply_version: If the raise needs a newer one, this only logs a warning. 0: no limit.
+
+    Raises:
+        StorageFailed: The disk failed. The next start completes the raise.
+    """
+    machine = recovered.committer.machine
+    if max_apply_version and max(max_apply_version, machine.apply_version.active) < RAISED_REVISION:
+        reason = f"it needs apply version {RAISED_REVISION}, but --max-apply-version is {max_apply_version}"
+        world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
+        return recovered
+    now = world.clock.wall()
+    target = target_at(now)
+    if target > machine.revision:
+        world.probe.log("info", "raising the revision after a restore or a recovery", revision=target)
+    else:
+        reason = f"the clock has {target} microseconds, but the data has the revision {machine.revision}"
+        world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
+
+    state = recovered.state
+    incarnation = recovered.claim.incarnation
+    proposal = None
+    if not incarnation.id:
+        proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=now)
+    entries = raise_entries(state.log, state.config.node_id, proposal, target)
+    await recovered.storage.append(None, entries)
+    state = msgspec.structs.replace(state, log=state.log.append(entries), persisted_index=entries[-1].index)
+    return dataclasses.replace(recovered, state=state, claim=claim_of(state, machine.incarnation))
