@@ -139,16 +139,21 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def shape_of(
-    annotation: Any, conversions: ConversionsByClass | None = None, *, defaults: bool = False
+    annotation: Any,
+    conversions: ConversionsByClass | None = None,
+    *,
+    defaults: bool = False,
+    skips_failing_defaults: bool = False,
 ) -> Shape:
     """Return the shape of a type annotation.
 
     Args:
         conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
+        skips_failing_defaults: Omit a default whose factory raises, or that cannot be encoded.
     """
     info, originals = wire_type_info(annotation)
-    builder = _ShapeBuilder(conversions or {}, originals, includes_defaults=defaults)
+    builder = _ShapeBuilder(conversions or {}, originals, defaults, skips_failing_defaults)
     return builder.shape(info, outer_records=())
 
 
@@ -200,6 +205,7 @@ class _ShapeBuilder(msgspec.Struct):
     conversions: ConversionsByClass
     originals: dict[Any, Any]  # the user's class for each generated Struct (``models``)
     includes_defaults: bool  # whether to include the defaults of attributes
+    skips_failing_defaults: bool
 
     def shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of the type ``info``, which occurs inside ``outer_records``, outermost first."""
@@ -290,8 +296,16 @@ class _ShapeBuilder(msgspec.Struct):
             self.shape(field.type, outer_records),
             is_optional=not field.required,
             attribute=field.name if is_stored_under_other_name else "",
-            default=_encoded_default(field) if self.includes_defaults else None,
+            default=self._default(field) if self.includes_defaults else None,
         )
+
+    def _default(self, field: types.Field) -> bytes | None:
+        try:
+            return _encoded_default(field)
+        except Exception:  # a factory may run any code
+            if self.skips_failing_defaults:
+                return None
+            raise
 
     def _numbered_parts(self, infos: Iterable[Any], outer_records: tuple[object, ...]) -> dict[str, Shape]:
         """Return the shapes of the members of a union or a tuple, with the keys "0", "1" and so on."""

@@ -1,0 +1,109 @@
+"""Find the attributes in plain data that the receiver's class lacks, and that decoding would drop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+
+from .call_types import ANY, SETS
+from .codec import to_json
+from .shape import EnclosingRecords, Shape, as_plain, resolve_shape
+
+
+class Typed(NamedTuple):
+    """The shape that one side has for a value, and the records around it."""
+
+    shape: Shape
+    enclosing: EnclosingRecords = ()
+
+    def resolve(self, data: Any) -> Typed:
+        """Follow a recursive reference, or choose the alternative of a union that ``data`` has."""
+        return Typed(*resolve_shape(self.shape, data, self.enclosing))
+
+    def part(self, key: Any) -> Typed | None:
+        """Return the type at a key or an index of the value; None if a record has no such attribute."""
+        shape = self.shape
+        if not shape.is_record:
+            part = shape.parts.get("item") or shape.parts.get("value") or shape.parts.get(str(key), ANY)
+            return Typed(part, self.enclosing)
+        if shape.tag and key == (0 if shape.is_array else shape.tag[0]):
+            return Typed(ANY)
+        attribute = shape.parts.get(self._part_key(key))
+        return None if attribute is None else Typed(attribute, (*self.enclosing, shape))
+
+    def name(self, key: Any) -> str:
+        """Return the name of the attribute at a key or an index of a record, or else that key."""
+        return self.shape.part_name(self._part_key(key)) or str(key)
+
+    def _part_key(self, key: Any) -> str:
+        if not self.shape.is_array or not isinstance(key, int):
+            return str(key)
+        position = key - 1 if self.shape.tag else key
+        keys = list(self.shape.parts)
+        return keys[position] if position < len(keys) else ""
+
+
+class Unknown(NamedTuple):
+    """An attribute that the receiver lacks."""
+
+    path: str  # as in "flag.only_users"
+    record: Any  # the dict or the list that has it
+    key: Any
+    sender: Typed | None  # None: the sender has not described it
+
+    def has_default(self, read_default: Callable[[bytes], Any]) -> bool:
+        """Return whether it has the sender's default. ``read_default`` decodes ``Shape.default``."""
+        if self.sender is None or self.sender.shape.default is None:
+            return False
+        default = read_default(self.sender.shape.default)
+        return _is_equal(self.sender, self.record[self.key], default, read_default)
+
+
+def default_as_json(default: bytes) -> Any:
+    """Return ``Shape.default`` as it arrives in JSON arguments."""
+    return msgspec.json.decode(to_json(as_plain(default)))
+
+
+def unknown_attributes(path: str, data: Any, sender: Typed, receiver: Typed) -> Iterator[Unknown]:
+    """Yield the attributes at every level of plain ``data`` that ``receiver`` lacks, in order."""
+    if not isinstance(data, dict | list):
+        return
+    receiver = receiver.resolve(data)
+    shape = receiver.shape
+    if shape.is_record:
+        if shape.is_array != isinstance(data, list):
+            return  # decoding reports the wrong type
+    elif not shape.parts:
+        return
+    sender = sender.resolve(data)
+    for key in data if isinstance(data, dict) else range(len(data)):
+        received = receiver.part(key)
+        if received is None:
+            yield Unknown(f"{path}.{sender.name(key)}", data, key, sender.part(key))
+        elif isinstance(data[key], dict | list):
+            inner_path = f"{path}.{receiver.name(key)}" if shape.is_record else path
+            yield from unknown_attributes(inner_path, data[key], sender.part(key) or Typed(ANY), received)
+
+
+def _is_equal(typed: Typed, value: Any, default: Any, read_default: Callable[[bytes], Any]) -> bool:
+    """Compare plain values. A set has any order, and a record may omit the attributes with their defaults."""
+    if value == default:
+        return True
+    if type(value) is not type(default) or not isinstance(value, dict | list):
+        return False
+    typed = typed.resolve(value)
+    if typed.shape.kind in SETS:
+        return sorted(map(repr, value)) == sorted(map(repr, default))
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+        default = dict(enumerate(default))
+    for key in {**value, **default}:
+        part = typed.part(key)
+        if part is None or key not in default or (key not in value and part.shape.default is None):
+            return False
+        given = value[key] if key in value else read_default(part.shape.default or b"")
+        if not _is_equal(part, given, default[key], read_default):
+            return False
+    return True
