@@ -47,7 +47,6 @@ class LocalClient(RpcClient):
         complete_advice: See ``MemberConfig.complete_advice``. None: error messages stay as they are.
         ping_application: See ``LeaseCalls``.
         certificate_user: The user of a call without a token, as a client certificate would name it, or "".
-        why_misread: Compares a class with the active one (``statemachine.calls.callers``). None: no check.
     """
 
     def __init__(
@@ -63,7 +62,6 @@ class LocalClient(RpcClient):
         certificate_user: str = "",
         complete_advice: Callable[[str], str] | None = None,
         ping_application: Callable[[], Awaitable[None]] | None = None,
-        why_misread: Callable[[type], str] | None = None,
     ) -> None:
         settings = DialSettings(endpoints, request_timeout)
         super().__init__(lambda _: LocalConnector(world, settings, self._open_local_channel), login)
@@ -73,11 +71,6 @@ class LocalClient(RpcClient):
         self._methods = methods
         self._has_leader = has_leader
         self._fail_member = fail_member
-        self._why_misread = why_misread
-
-    def why_misread(self, machine: type) -> str:
-        """See ``RpcClient``."""
-        return "" if self._why_misread is None else self._why_misread(machine)
 
     def complete_advice(self, message: str) -> str:
         """See ``RpcClient``."""
