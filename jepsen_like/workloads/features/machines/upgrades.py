@@ -3,7 +3,8 @@
 Members restart one by one with the next version of the class (``Workload.upgrade``). The old method
 runs until a majority is upgraded, and only the new one runs afterward. No response may mix the
 counts of the two versions. Calls run continuously on two clients, so some are in flight when the
-version changes. Meanwhile, ``prices`` checks that no value crosses a conversion.
+version changes. Meanwhile, ``prices`` checks that no value crosses a conversion, and ``flags`` that none of
+an added attribute is lost.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tercet.sim.common.objects import ObjectId
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from ..client_group import open_group
+from .flags import FlagClient, Flags, FlagsNext
 from .prices import Till, TillClient, TillNext
 
 _ROUNDS: Final = 5  # per iteration; enough for a row task to start
@@ -94,7 +96,8 @@ class _ReceivedResults(msgspec.Struct):
     pause_ms=50,
     summary=(
         "A new state machine version takes effect atomically on all members, under load. No caller, "
-        "subscriber or row task gets a value of another version, and a rejected command has no effect."
+        "subscriber or row task gets a value of another version, a rejected command has no effect, and no "
+        "acknowledged value of an added attribute is lost."
     ),
     gateway=False,
     knobs={"spread.buckets": (5,)},
@@ -102,14 +105,15 @@ class _ReceivedResults(msgspec.Struct):
     # The members start with the class in ``options``. This fault restarts them one by one, and each then runs
     # the class in ``upgrade``.
     faults={"rolling-restart": 0},
-    options={"machines": (definition_of(Tally), definition_of(Till))},
-    upgrade={"machines": (definition_of(TallyNext), definition_of(TillNext))},
+    options={"machines": (definition_of(Tally), definition_of(Till), definition_of(Flags))},
+    upgrade={"machines": (definition_of(TallyNext), definition_of(TillNext), definition_of(FlagsNext))},
 )
 async def run_upgrades(feature: FeatureClient) -> None:
     """Keep clients of both versions running, while checking the counter."""
     feature.involve(ObjectId.machine(Tally.machine_name))
     if feature.is_final:
         await _count_and_check(feature)
+        await FlagClient(feature).run_round()
         return
     # The first host has version 1, and the other has version 2.
     releases = feature.recorder.shared.setdefault("g/upgrades/releases", {})
@@ -117,6 +121,7 @@ async def run_upgrades(feature: FeatureClient) -> None:
     release = releases.setdefault(host, TillNext if releases else Till)
     async with open_group(feature, size=0) as group:
         TillClient(group, release).start()
+        group.start(FlagClient(feature).run)
         for _ in range(_ROUNDS):
             if feature.context.stop.is_set():
                 break
