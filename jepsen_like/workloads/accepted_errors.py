@@ -48,7 +48,7 @@ ERRORS: Final[dict[ErrorCause, tuple[RpcError, ...]]] = {
         # A hash or a backup has found damage, and the member awaits its repair.
         errors.DATABASE_DAMAGED,
     ),
-    ErrorCause.DATABASE_FULL: (errors.NO_SPACE,),
+    ErrorCause.DATABASE_FULL: (errors.NO_SPACE, errors.TOO_MANY_IDEMPOTENCY_KEYS),
     ErrorCause.CREDENTIALS: (
         errors.AUTH_NOT_ENABLED, errors.AUTH_OLD_REVISION, errors.INVALID_AUTH_TOKEN, errors.USER_EMPTY,
     ),
@@ -93,8 +93,8 @@ def find_unjustified_no_space(history: History, result: Result) -> Violation | N
     """
     full_periods = _periods_without_space(result)
     for call in history.operations:
-        # A history stores only the message of an error. Every ``DatabaseFull`` has the same one.
-        if call.outcome != "fail" or call.returned is None or call.error != errors.NO_SPACE.message:
+        is_full = _CAUSES.get(call.error or "") is ErrorCause.DATABASE_FULL  # a history has only the message
+        if call.outcome != "fail" or call.returned is None or not is_full:
             continue
         is_justified = any(start <= call.returned and call.invoke <= end for start, end in full_periods)
         if not is_justified:

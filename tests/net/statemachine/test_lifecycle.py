@@ -195,7 +195,7 @@ def test_state_that_would_be_lost_or_unreadable_is_refused_and_nothing_changes()
                 MachineRow(key=b"k" * 500),
                 MachineRow(group="/key-users", key=bytes(16), value=b"\x01"),
                 MachineRow(group="/key-users", key=bytes(16), value=encode([2, 2, 1, 0])),
-                MachineRow(group="/key-users", key=bytes(16), value=encode([0, 0, 1 << 40, 0])),
+                MachineRow(group="/key-users", key=bytes(16), value=encode([0, 0, 1 << 62, 0])),
                 MachineRow(group="/keys", key=bytes(24), value=b"\x01"),
                 MachineRow(group="/keys", key=bytes(24), value=encode([bytes(16), 0.0, "add", b"", b"\xff"])),
             ):

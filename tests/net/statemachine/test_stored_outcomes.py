@@ -90,14 +90,13 @@ def test_keys_expire_in_bounded_steps_and_leave_no_rows(monkeypatch: pytest.Monk
     assert list(harness.state()) == ["desk"]
 
 
-def test_limits_of_a_user_drop_its_oldest_outcomes_and_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 3)
+def test_limits_of_a_user_drop_its_oldest_outcomes_but_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "OUTCOME_BYTES_MAX", 250)
     harness = Harness(Desk)
     other = keyed(harness, "a", "report", "[100]", user="ann")
     results = [keyed(harness, key, "report", "[100]") for key in "abc"]
     assert [keyed(harness, key, "report", "[100]") for key in "abc"] == [DROPPED, *results[1:]]
-    assert keyed(harness, "d") == 5 and keyed(harness, "a") == 6
+    assert keyed(harness, "d") == 5 and keyed(harness, "a", "report", "[100]") == DROPPED
     assert keyed(harness, "a", "report", "[100]", user="ann") == other
 
 

@@ -140,13 +140,7 @@ async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
 
 
 def _may_forget_key(feature: FeatureClient, first_use: _Execution, later: _Execution) -> bool:
-    """Return whether the cluster may have dropped an idempotency key between its first use and a later run.
-
-    The cluster keeps a key until ``KEYS_MAX`` newer ones exist, or until its retention has passed.
-    """
-    newer_keys_max = later.serial - first_use.serial  # each run since then has added at most one key
-    if newer_keys_max > idempotency.KEYS_MAX:
-        return True
+    """Return whether the cluster may have dropped a key between its first use and a later run."""
     return may_have_expired(feature, age=later.time - first_use.time, lifetime=idempotency.RETENTION_SECONDS)
 
 
@@ -367,9 +361,7 @@ async def check_idempotency_keys(feature: FeatureClient) -> None:
     # a change of leader. Set it now, because a call with an unknown outcome ends this iteration early.
     feature.deferred_check = keyed_calls.resend_and_check_stored_keys
     await keyed_calls.send_random_calls(count=4)
-    # With a low limit, the cluster could forget the key in the middle of this check.
-    if not is_lowered_in_this_run(idempotency.KEYS_MAX):
-        await _check_key_after_failure(feature, auth_before)
+    await _check_key_after_failure(feature, auth_before)
 
 
 class _CallsWithIdempotencyKeys:
@@ -525,7 +517,7 @@ def _parse_key_record(row: rpc.MachineRow) -> _KeyRecord:
 
 
 def _check_user_totals(feature: FeatureClient, user_row: rpc.MachineRow, records: list[_KeyRecord]) -> None:
-    """Check that a user's row has the number and size of that user's records, and that both are in bounds."""
+    """Check that a user's row has the number and size of that user's records, and a size within the limit."""
     key_count = len(records)
     total_size = sum(record.outcome_size for record in records)
     # The cluster numbers a user's keys consecutively, and drops the oldest first. So the row stores the
@@ -534,8 +526,8 @@ def _check_user_totals(feature: FeatureClient, user_row: rpc.MachineRow, records
     stored_count = next_number - oldest_number
     what = "the number and size of the keys"
     feature.check_equal(what, (stored_count, stored_size), (key_count, total_size))
-    fits = key_count <= idempotency.KEYS_MAX and total_size <= idempotency.OUTCOME_BYTES_MAX
-    feature.check(fits, f"{key_count} idempotency keys with {total_size} bytes exceed their limits")
+    fits = total_size <= idempotency.OUTCOME_BYTES_MAX
+    feature.check(fits, f"{key_count} idempotency keys with {total_size} bytes exceed their limit")
 
 
 # -- fenced calls ---------------------------------------------------------------------------------

@@ -35,6 +35,8 @@ class Harness:
         self.backend: dict[bytes, bytes] = {}
         self.time = 1000.0
         self.room = inf
+        self.quota_bytes = inf
+        self.restarts_daily = False  # its monotonic clock then never shows that a key has expired
         self.user_code = InlineUserCode()
         self._writes_max = writes_max
         assert not self.deploy(machine)
@@ -68,7 +70,8 @@ class Harness:
     def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
         """Evaluate and apply one entry."""
         time = Time(self.time, self.evaluator.time.shift)
-        batch = Batch(time, 0.0, self.room, requests, activations or [], self.time - RETENTION_SECONDS)
+        key_cutoff = -inf if self.restarts_daily else self.time - RETENTION_SECONDS
+        batch = Batch(time, 0.0, self.room, requests, activations or [], key_cutoff, self.quota_bytes)
         job, outcome = self.evaluator.evaluate(batch), None
         with suppress(StopIteration), localcontext():
             while True:
