@@ -54,8 +54,9 @@ def _compare(types: CallTypes, method: str, encoded: bytes) -> OtherCaller | Fai
         return _invalid_description(problem)
     active = types.description
     parameters = list(_corresponding_parameters(active, caller))
-    places = [(f"the argument {name}", *shapes) for name, *shapes in parameters]
-    for path, own, other in (*places, ("the result", active.result, caller.result)):
+    places = [(f"the argument {name}", own, other) for name, own, other in parameters]
+    places.append(("the result", active.result, caller.result))
+    for path, own, other in places:
         if problem_text := enum_problem(path, own, other.without_conversions()):
             return _renumbered(f"call {method}", problem_text)
     pairs = [pair for _, own, other in parameters for _, *pair in corresponding_shapes("", own, other)]

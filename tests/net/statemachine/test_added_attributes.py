@@ -30,9 +30,10 @@ OLD_FIELDS: list[Any] = [("enabled", bool)]
 NEW_FIELDS: list[Any] = [*OLD_FIELDS, ("users", list[str] | None, None)]
 
 
-def model(fields: list[Any], **config: Any) -> Any:
+def model(fields: list[Any]) -> Any:
+    config = pydantic.ConfigDict(extra="forbid")
     declared: Any = {name: (kind, *(default or [...])) for name, kind, *default in fields}
-    return pydantic.create_model("Flag", __config__=pydantic.ConfigDict(**config), **declared)
+    return pydantic.create_model("Flag", __config__=config, **declared)
 
 
 KINDS: dict[str, Callable[[list[Any]], Any]] = {
@@ -40,7 +41,7 @@ KINDS: dict[str, Callable[[list[Any]], Any]] = {
     "struct": lambda fields: msgspec.defstruct("Flag", fields, forbid_unknown_fields=True),
     "tagged": lambda fields: msgspec.defstruct("Flag", fields, tag=True),
     "array": lambda fields: msgspec.defstruct("Flag", fields, array_like=True, tag=True),
-    "model": lambda fields: model(fields, extra="forbid"),
+    "model": model,
 }
 Old = KINDS["dataclass"](OLD_FIELDS)
 New = KINDS["dataclass"](NEW_FIELDS)
