@@ -53,7 +53,8 @@ def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Pat
         member.stop()
         member.arguments[-1] = f"{tmp_path}/app.py:Ballots"
         member.start()
-        assert call("ballots.count") == 0
+        with pytest.raises(tercet.Rejected, match="tercetctl machine rename votes ballots"):
+            call("ballots.count")
         wait_until("the warning", lambda: "tercetctl machine rename votes" in member.log)
 
         assert ctl("export votes votes.jsonl") == "Exported votes to votes.jsonl (rows: 2501)\n"

@@ -42,6 +42,8 @@ class Notices(NamedTuple):
     unavailable_machines: Callable[[], dict[str, str]] = dict
     #: Returns the state machines whose state the classes of this member cannot read, with the causes.
     unreadable_machines: Callable[[], dict[str, str]] = dict
+    #: Returns the state machines that this member's classes may not create, with the causes.
+    uncreated_machines: Callable[[], dict[str, str]] = dict
 
 
 NO_NOTICES: Final = Notices()
@@ -88,6 +90,7 @@ class HealthChecks:
         warnings = ["DATABASE DAMAGED"] if self._replica.integrity.damage else []
         if "MACHINES" not in exclude:
             warnings.append(_describe("STATE MACHINE UNREADABLE", self._notices.unreadable_machines()))
+            warnings.append(_describe("STATE MACHINE NOT CREATED", self._notices.uncreated_machines()))
         return "; ".join(filter(None, warnings))
 
     async def run(self, world: World, endpoint: str, name: str) -> str:

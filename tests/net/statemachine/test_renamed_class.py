@@ -9,6 +9,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
+from tercet.net.server.http.health import HealthChecks
 from tercet.net.server.machines.rollout import POLL_SECONDS, Rollout
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import stored_schemas
@@ -63,10 +64,11 @@ async def restart(world: tercet.SimulatedWorld, name: str, *machines: type[Seats
     await trio.sleep(5 * POLL_SECONDS)
 
 
-def outages(world: tercet.SimulatedWorld) -> dict[str, str]:
-    """Return what fails the leader's health check."""
-    assert world.leader is not None
-    return world._cluster.services[world.leader].rollout.unavailable_machines()
+def warning_of(world: tercet.SimulatedWorld, name: str) -> str:
+    """Return the warning in a member's health check, which must not fail."""
+    rollout = world._cluster.services[name].rollout
+    assert not rollout.unavailable_machines()
+    return HealthChecks(world._cluster.replicas[name], None, world._cluster.members[name].notices).warning(())
 
 
 def stored_names(world: tercet.SimulatedWorld) -> set[str]:
@@ -79,10 +81,13 @@ def stored_names(world: tercet.SimulatedWorld) -> set[str]:
 def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: str) -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         await world.deploy(Car)
+        started = trio.current_time()
         message = await rejection(db)
+        assert trio.current_time() - started < 3 * POLL_SECONDS
         for advice in ('name="seats"', "list its class too", "rename seats car", "delete seats"):
             assert advice in message
-        assert outages(world)["car"] in message
+        first = world._cluster.names[0]
+        assert warning_of(world, first).startswith("STATE MACHINE NOT CREATED: car")
         assert stored_names(world) == {"seats"}
 
         if choice == "name":
@@ -97,7 +102,7 @@ def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: 
             assert (await send_rows(db, request, [])).is_done
             assert await db.call(Car.book) == (2 if choice == "rename" else 1)
         await trio.sleep(2 * POLL_SECONDS)
-        assert not outages(world)
+        assert not warning_of(world, first)
 
     after_first_booking(test, members)
 
@@ -106,7 +111,8 @@ def test_rolling_deployment_creates_nothing_and_offers_no_deletion_of_a_state_in
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         first, second, last = world._cluster.names
         await restart(world, first, Car)
-        assert not outages(world)
+        assert warning_of(world, first)
+        assert not warning_of(world, second)
         await restart(world, second, Car)
         assert "delete" not in await rejection(db)
         assert await db.call(Seats.book) == 2
@@ -134,18 +140,16 @@ def test_class_can_be_added_and_another_dropped_afterwards() -> None:
     after_first_booking(test, members=3)
 
 
-def test_health_check_names_no_stored_state_machine_with_authentication() -> None:
+def test_leader_gives_up_nothing_for_classes_that_create_nothing() -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
-        await world.deploy(Car)
-        (replica,) = world._cluster.replicas.values()
-        rollout = world._cluster.services[world._cluster.names[0]].rollout
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(replica.machine.auth, "enabled", True)
-            rollout._decide(is_complete=True)
-            assert "not created" in outages(world)["car"]
-            assert "seats" not in outages(world)["car"]
+        leader = world.leader
+        for name in world._cluster.names:
+            if name != leader:
+                await restart(world, name, Car, Bus)
+        assert world.leader == leader
+        assert await db.call(Seats.book) == 2
 
-    after_first_booking(test)
+    after_first_booking(test, members=3)
 
 
 def test_decision_from_outdated_rows_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
