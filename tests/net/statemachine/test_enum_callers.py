@@ -1,4 +1,4 @@
-"""The program of an embedded member exchanges no enum value that the active class numbers differently."""
+"""A typed call or subscription exchanges no enum value that the active class numbers differently."""
 
 from __future__ import annotations
 
@@ -11,9 +11,17 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.statemachine.calls.callers import why_misread
+from tercet.core.mvcc.incremental import finish
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.server.services.machine_events import _read_events
+from tercet.net.statemachine.calls.caller_types import subscriber_failure
+from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.rows.layout import SCHEMAS
+from tercet.net.statemachine.values.call_types import describe_events
 
-from tests.support.net.statemachine.edits import KEY_PLACES, VALUE_PLACES, Store, Typed, enum
+from tests.support.net.statemachine.callers import typed_call
+from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import Table, conversion, deploy, release
 
@@ -39,9 +47,16 @@ def shop(state: Any, version: int = 1, **members: Any) -> Any:
     def names(self: Any) -> list[str]:
         return [value.name for value in self.orders.values()]
 
-    set_state.__annotations__["value"] = state
+    def state_of(self: Any, order: int) -> Any:
+        return self.orders[order]
+
+    set_state.__annotations__["value"] = state_of.__annotations__["return"] = state
     fields = {"orders": Table[int, state], "parcels": GenericAlias(tercet.JobTable, (int, state))}
-    methods = {"set_state": tercet.command(set_state), "names": tercet.query(names)}
+    methods = {
+        "set_state": tercet.command(set_state),
+        "names": tercet.query(names),
+        "state": tercet.query(state_of),
+    }
     return release(fields, version, events=(changed,), **methods, **members)
 
 
@@ -63,15 +78,14 @@ def test_node_with_a_renumbered_enum_is_rejected_from_its_start() -> None:
             with pytest.raises(tercet.Rejected, match=REMEDY):
                 await db.call(renumbered.set_state, 2, INSERTED.PAID)
             with pytest.raises(tercet.Rejected, match=REMEDY):
-                await db.call(renumbered.names)
+                await db.call(renumbered.state, 1)
             with pytest.raises(tercet.Rejected, match=REMEDY):
                 await anext(db.subscribe(renumbered, *renumbered.events, since=0))
             with pytest.raises(tercet.Rejected, match=REMEDY):
                 async with db.subscribe(renumbered, *renumbered.events, name="receipts"):
                     pass
-            with pytest.raises(tercet.Rejected, match=REMEDY):
-                async with db.work(renumbered.parcels, ship, slots=1):
-                    pass
+            async with db.work(renumbered.parcels, ship, slots=1):
+                await trio.sleep(3)
             assert await db.call("shop.names") == ["PAID"]
 
     async def restart_with_corrected_class() -> None:
@@ -91,72 +105,104 @@ def test_node_with_a_renumbered_enum_is_rejected_from_its_start() -> None:
     tercet.SimulatedWorld(1, members=0).run(test)
 
 
-def caller_problem(harness: Harness, machine: Any) -> str:
-    return why_misread(machine, harness.member.custom.groups, writes_max=1 << 20)
+def test_connected_client_is_rejected_only_where_it_would_misread() -> None:
+    active = shop(OLD)
+    renumbered = shop(INSERTED)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await db.call(active.set_state, 1, OLD.PAID)
+            with pytest.raises(tercet.Rejected, match=REMEDY):
+                await db.call(renumbered.state, 1)
+            for machine in (renumbered, "shop"):
+                with pytest.raises(tercet.Rejected, match=REMEDY):
+                    await anext(db.subscribe(machine, *renumbered.events, since=0))
+            assert await db.call(renumbered.names) == ["PAID"]
+
+            # Subscribers at one position share a request only if their enums are the same.
+            async def expect_event() -> None:
+                assert (await anext(db.subscribe(active, *active.events, since=1)))[0] == 2
+
+            with trio.fail_after(30):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(expect_event)
+                    await trio.sleep(1)
+                    with trio.fail_after(1), pytest.raises(tercet.Rejected, match=REMEDY):
+                        await anext(db.subscribe(renumbered, *renumbered.events, since=1))
+                    await db.call(active.set_state, 2, OLD.PAID)
+
+    tercet.SimulatedWorld(1, members=1, machines=[active]).run(test)
 
 
-def store(place: str, state: Any, **options: Any) -> Store:
-    return Store(place, Typed(state, state.PAID), **options)
+def test_subscriber_that_waits_for_the_first_class_is_checked_against_it() -> None:
+    active = shop(OLD)
+    renumbered = shop(INSERTED)
+    request = rpc.EventsRequest(machine="shop", version=1, types=event_types(renumbered))
+    with pytest.raises(tercet.Rejected, match=REMEDY):
+        finish(_read_events(request, Harness(active).member))
 
 
-def harness_with(place: str) -> Harness:
-    first = store(place, OLD)
-    harness = Harness(first.machine)
-    assert first.write(harness) is None
-    return harness
+def echo(kind: Any, parameter: str = "value") -> Any:
+    def by_value(self: Any, value: Any) -> None:
+        pass
+
+    def by_other(self: Any, other: Any) -> None:
+        pass
+
+    function = by_value if parameter == "value" else by_other
+    function.__annotations__[parameter] = kind
+    return release({}, send=tercet.query(function))
 
 
-@pytest.mark.parametrize("place", [*VALUE_PLACES, *KEY_PLACES, "job", "job key"])
-def test_only_other_numbers_are_rejected(place: str) -> None:
-    harness = harness_with(place)
-    assert REMEDY in caller_problem(harness, store(place, INSERTED).machine)
-    assert REMEDY in caller_problem(harness, store(place, INSERTED, version=2).machine)
-    assert not caller_problem(harness, store(place, APPENDED).machine)
-    deploy(harness, store(place, APPENDED).machine)
-    assert not caller_problem(harness, store(place, OLD).machine)
+@pytest.mark.parametrize("parameter", ["value", "other"])
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_only_other_numbers_are_rejected(wrapper: str, parameter: str) -> None:
+    def send(active: Any, state: Any) -> Any:
+        typed = WRAPPERS[wrapper](Typed(state, state.NEW))
+        harness = Harness(echo(WRAPPERS[wrapper](Typed(active, active.NEW)).kind))
+        return typed_call(harness, echo(typed.kind, parameter).send, typed.value)
+
+    assert REMEDY in send(OLD, INSERTED).message
+    assert send(OLD, APPENDED) is None
+    assert send(APPENDED, OLD) is None
 
 
-def test_class_that_is_rejected_for_another_reason_can_call() -> None:
-    harness = harness_with("item")
-    other = release({"data": Table[str, OLD]})
-    assert harness.why_unreadable(other)
-    assert not caller_problem(harness, other)
+def test_stored_result_of_an_idempotency_key_is_not_misread() -> None:
+    def returning(state: Any) -> Any:
+        def pay(self: Any) -> Any:
+            return state.PAID
+
+        pay.__annotations__["return"] = state
+        return release({}, pay=tercet.command(pay))
+
+    harness = Harness(returning(OLD))
+    assert typed_call(harness, returning(OLD).pay, idempotency_key="a") == 2
+    assert typed_call(harness, returning(APPENDED).pay, idempotency_key="a") == 2
+    assert REMEDY in typed_call(harness, returning(INSERTED).pay, idempotency_key="a").message
 
 
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job"])
-def test_conversion_is_left_to_the_check_of_versions(place: str) -> None:
-    harness = harness_with(place)
-    converting = store(place, INSERTED, version=2, convert=conversion(INSERTED, 2, renumber)).machine
-    assert not caller_problem(harness, converting)
+def event_types(machine: Any) -> bytes:
+    return describe_events(definition_of(machine).schema.events)
+
+
+def subscriber_problem(harness: Harness, machine: Any) -> Failure | None:
+    schema_row = harness.member.custom.groups[SCHEMAS][b"shop"]
+    return subscriber_failure(schema_row, "shop", machine.machine_version, event_types(machine))
+
+
+def test_conversion_is_left_to_the_check_of_versions() -> None:
+    harness = Harness(shop(OLD))
+    converting = shop(INSERTED, version=2, convert=conversion(INSERTED, 2, renumber))
+    assert not subscriber_problem(harness, converting)
     deploy(harness, converting)
-    assert not caller_problem(harness, store(place, OLD).machine)
-
-
-def test_older_caller_is_not_rejected_after_the_conversion_is_dropped() -> None:
-    harness = Harness(store("timer", OLD).machine)
-    deploy(harness, store("timer", INSERTED, version=2, convert=conversion(INSERTED, 2, renumber)).machine)
-    deploy(harness, store("timer", INSERTED, version=2).machine)
-    assert not caller_problem(harness, store("timer", OLD).machine)
-
-
-def test_upgrade_that_renumbers_keys_rejects_neither_version() -> None:
-    def upgrade(self: Any, version: int) -> None:
-        self.data = {renumber(key): value for key, value in self.former_value("data").items()}
-
-    harness = harness_with("table key")
-    upgrading = store("table key", INSERTED, version=2, upgrade=upgrade).machine
-    assert not caller_problem(harness, upgrading)
-    deploy(harness, upgrading)
-    assert not caller_problem(harness, store("table key", OLD).machine)
+    assert not subscriber_problem(harness, shop(OLD))
+    failure = typed_call(harness, shop(OLD).set_state, 1, OLD.PAID)
+    assert failure.cause == rpc.CallFailure.OTHER_VERSION
 
 
 def test_rejection_outlasts_a_new_version_without_a_conversion() -> None:
     harness = Harness(shop(OLD))
     deploy(harness, shop(APPENDED, version=2))
-    assert REMEDY in caller_problem(harness, shop(INSERTED))
-    assert not caller_problem(harness, shop(OLD))
-
-
-def test_event_can_be_renumbered_while_none_is_retained() -> None:
-    harness = Harness(store("event", OLD).machine)
-    assert not caller_problem(harness, store("event", INSERTED).machine)
+    assert subscriber_problem(harness, shop(INSERTED))
+    assert not subscriber_problem(harness, shop(OLD))
+    assert REMEDY in typed_call(harness, shop(INSERTED).set_state, 1, INSERTED.PAID).message
