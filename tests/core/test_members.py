@@ -7,15 +7,18 @@ from collections.abc import Iterable
 import pytest
 
 from tercet.core import rpc_errors
+from tercet.core.apply_version import REMOVAL_REASONS
 from tercet.core.errors import Corruption
 from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.members import (
     MemberCommand,
     Members,
     MemberView,
+    RemovalReason,
     added_member,
     added_member_id,
     bootstrap_entries,
+    conditional_change,
     conf_change,
     initial_voters,
 )
@@ -243,3 +246,18 @@ def test_member_id_depends_on_urls_and_time_but_not_url_order() -> None:
     assert one == added_member_id(["http://b:1", "http://a:1"], 1_700_000_000)
     assert one != added_member_id(["http://a:1", "http://b:1"], 1_700_000_001)
     assert 0 < one < 1 << 64
+
+
+@pytest.mark.parametrize("is_repair", [False, True])
+@pytest.mark.parametrize("version", [REMOVAL_REASONS - 1, REMOVAL_REASONS])
+def test_removal_stores_its_reason_once_the_apply_version_is_active(version: int, is_repair: bool) -> None:
+    machine = cluster()
+    machine.apply_version.adopt(version, "the test")
+    members = machine.members
+    payload = conditional_change(
+        MemberCommand.REMOVE, members.all()[1], members.digest(), is_repair=is_repair
+    )
+    members.handlers()[MemberCommand.REMOVE](payload)
+    reason = RemovalReason.REPAIR if is_repair else RemovalReason.OTHER
+    expected = {2: reason} if version >= REMOVAL_REASONS else {}
+    assert members.removal_reasons == restarted(machine).members.removal_reasons == expected

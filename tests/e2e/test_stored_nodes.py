@@ -10,18 +10,26 @@ from pathlib import Path
 from typing import Any
 
 import cbor2
+import lmdb
 import pytest
 
 from tercet.jepsen_like.history.format import decode, encode
+from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
+from tercet.net.cli.ctl.run import run_program
 from tercet.net.real.launch import TERCET
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.samples import each_stored, extract, restore, tercetctl
-from tests.support.e2e.stored_nodes import FLAGS, KEYS, start_waiting, two_nodes
+from tests.support.e2e.stored_nodes import FLAGS, KEYS, sample_nodes, start_waiting
 
 pytestmark = pytest.mark.costly
 
 SIDE_FILES = {"format", "identity", "peers", "voter", "vote-promise", "start-count", "revision-samples"}
+
+
+def has_alarm(stored: Path) -> bool:
+    """Return whether a survivor has kept its alarm. Nodes of later builds end one that has no cause."""
+    return "b087b62d" in stored.name
 
 
 def side_file(member: Member, name: str) -> Any:
@@ -52,7 +60,7 @@ def check_keys_and_users(member: Member) -> None:
 
 @each_stored("waiting")
 def test_waiting_node_waits_again_and_joins_with_its_id(stored: Path, tmp_path: Path) -> None:
-    with two_nodes(tmp_path) as cluster:
+    with sample_nodes(tmp_path) as cluster:
         founder, waiting = cluster.members
         extract(stored, waiting.data_dir)
         join = side_file(waiting, "identity")["join"]
@@ -66,7 +74,7 @@ def test_waiting_node_waits_again_and_joins_with_its_id(stored: Path, tmp_path: 
 
 @each_stored("excluded")
 def test_excluded_node_repeats_its_diagnosis(stored: Path, tmp_path: Path) -> None:
-    with two_nodes(tmp_path) as cluster:
+    with sample_nodes(tmp_path) as cluster:
         member = cluster.members[1]  # n1 does not run, so only the directory knows of the removal
         extract(stored, member.data_dir)
         identity = side_file(member, "identity")
@@ -84,7 +92,7 @@ def test_excluded_node_repeats_its_diagnosis(stored: Path, tmp_path: Path) -> No
 
 @each_stored("survivor-data")
 def test_member_with_every_side_file_restarts(stored: Path, tmp_path: Path) -> None:
-    with two_nodes(tmp_path) as cluster:
+    with sample_nodes(tmp_path) as cluster:
         member = cluster.members[0]
         extract(stored, member.data_dir)
         files = files_of(member)
@@ -102,7 +110,8 @@ def test_member_with_every_side_file_restarts(stored: Path, tmp_path: Path) -> N
             saved["voter"][name] for name in ("cluster_id", "member_id")
         ]
         check_keys_and_users(member)
-        wait_until("the member ends its stored alarm, as it has room", lambda: "alarm disarmed" in member.log)
+        if has_alarm(stored):
+            wait_until("the member ends its alarm, as it has room", lambda: "alarm disarmed" in member.log)
         assert len(tercetctl(member, "member", "list").splitlines()) == 1
         assert f'"promise":"{promise}ms"' in member.log
         wait_until("the samples are saved again", lambda: samples.read_bytes() != saved_samples)
@@ -123,9 +132,25 @@ def test_backup_of_a_recovered_member_is_restored(stored: Path, tmp_path: Path) 
     try:
         wait_until(lambda: member.log, member.knows_version)
         check_keys_and_users(member)
-        assert "NOSPACE" in tercetctl(member, "alarm", "list")
+        assert ("NOSPACE" in tercetctl(member, "alarm", "list")) == has_alarm(stored)
     finally:
         cluster.kill_all()
+
+
+@each_stored("repaired-data")
+def test_member_remembers_a_repair_and_is_recovered(stored: Path, tmp_path: Path) -> None:
+    with sample_nodes(tmp_path, 3) as cluster:
+        member = cluster.members[0]
+        extract(stored, member.data_dir)
+        assert run_program(ETCDUTL, ["recover", str(member.data_dir)], {}) == 0
+        member.start()
+        cluster.wait_healthy([member])
+        assert tercetctl(member, "get", "key", "--print-value-only").strip() == "the value that is damaged"
+        assert member.stop() == 0
+    backend = str(member.data_dir / "member/backend")
+    with lmdb.open(backend, subdir=False, readonly=True, lock=False) as db, db.begin() as rows:
+        reasons = [row for key, row in rows.cursor() if key.startswith(b"members_removed\0")]
+    assert sorted(b"repair" in row for row in reasons) == [False, False, True]
 
 
 @each_stored("trace")

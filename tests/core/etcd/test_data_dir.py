@@ -83,3 +83,9 @@ def test_restored_database_has_the_new_members_and_no_cluster_version() -> None:
     assert [list(bucket.items()) for name, bucket in restored.buckets() if name == b"key"] == [
         [(b"\0" * 7 + b"\2_" + b"\0" * 8, b"value")]
     ]
+
+
+def test_bump_counts_from_a_compacted_revision_above_the_last_key() -> None:
+    raised = 1_800_000_000_000_000
+    buckets = dict(restored_buckets(database(EtcdState(compacted=raised)), MEMBERS, bump=1000))
+    assert int.from_bytes(dict(buckets[b"meta"]())[b"scheduledCompactRev"][:8]) == raised + 1000

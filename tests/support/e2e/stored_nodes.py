@@ -6,6 +6,7 @@
 | `excluded` | n2 of another cluster, which has removed it                                                 |
 | `survivor` | n1 of that cluster after a recovery, with every side file, an alarm, and a user of v2       |
 | `trace`    | The steps of these two, up to the removal                                                   |
+| `repaired` | n1 of three nodes, after the repair of n3                                                   |
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from .processes import HOST, TIMEOUT, Cluster, Member, wait_until
 from .samples import Samples, archive_of
 
 #: A node's data is valid only at its address. These ports are below those that the kernel assigns.
-PEER_PORTS = {"n1": 23871, "n2": 23872}
+PEER_PORTS = {"n1": 23871, "n2": 23872, "n3": 23873}
 _LOCK_PORT = 23870
 FLAGS = ("--enable-v2", "--read-only-lease", "--auto-compaction-retention", "1000h", "--bcrypt-cost", "4")
 KEYS = {f"key{number:02}": "value" for number in range(1, 40)}
@@ -41,10 +42,10 @@ def _try_lock() -> socket.socket | None:
 
 
 @contextmanager
-def two_nodes(directory: Path) -> Iterator[Cluster]:
-    """Yield n1 and n2 at the addresses of the samples, not yet started. Concurrent tests take turns."""
-    cluster = Cluster(directory, 2)
-    peers = ",".join(f"{name}={HOST}:{port}" for name, port in PEER_PORTS.items())
+def sample_nodes(directory: Path, count: int = 2) -> Iterator[Cluster]:
+    """Yield nodes at the addresses of the samples, not yet started. Concurrent tests take turns."""
+    cluster = Cluster(directory, count)
+    peers = ",".join(f"{member.name}={HOST}:{PEER_PORTS[member.name]}" for member in cluster.members)
     with ExitStack() as stack:
         stack.enter_context(wait_until(f"port {_LOCK_PORT} is free", _try_lock))
         for member in cluster.members:
@@ -77,7 +78,7 @@ def start_waiting(member: Member) -> None:
 
 
 def _save_waiting(samples: Samples, directory: Path) -> None:
-    with two_nodes(directory) as cluster:
+    with sample_nodes(directory) as cluster:
         member = cluster.members[1]
         member.program = [samples.program("tercet")]
         start_waiting(member)
@@ -105,7 +106,7 @@ def _fill(samples: Samples, member: Member) -> None:
 def _save_cluster(samples: Samples, directory: Path) -> None:
     traces = directory / "traces"
     traces.mkdir(parents=True)
-    with two_nodes(directory) as cluster:
+    with sample_nodes(directory) as cluster:
         survivor, removed = cluster.members
         for member in cluster.members:
             trace = f"--trace={traces / member.name}.trace"
@@ -130,6 +131,25 @@ def _save_cluster(samples: Samples, directory: Path) -> None:
     samples.add("trace", version, "tar", archive_of(traces))
 
 
+def _save_repaired(samples: Samples, directory: Path) -> None:
+    value = b"the value that is damaged"
+    with sample_nodes(directory, 3) as cluster:
+        first, _, damaged = cluster.members
+        for member in cluster.members:
+            member.program = [samples.program("tercet")]
+        with cluster:
+            samples.ctl(damaged, "put", "key", value.decode())
+            assert damaged.stop() == 0
+            backend = damaged.data_dir / "member/backend"
+            backend.write_bytes(backend.read_bytes().replace(value, value.upper()))
+            damaged.start()
+            wait_until(lambda: damaged.log, (damaged.data_dir / "member.damaged").exists)
+            cluster.wait_healthy()
+            assert first.stop() == 0
+    samples.add_data(first.data_dir, "repaired-data")
+
+
 def save(samples: Samples, directory: Path) -> None:
     _save_waiting(samples, directory / "waiting")
     _save_cluster(samples, directory / "cluster")
+    _save_repaired(samples, directory / "repaired")

@@ -88,6 +88,7 @@ _VARIABLE_TYPES = {
     "response_type": ["_KeysHash", "_StateHashes"],
     "cls": ["Incarnation"],
     "kind": ["User", "Role"],
+    "form": ["_ByName", "_ByPosition"],
 }
 #: The names of the constants in those parts that are neither stored nor sent, or are listed as calls.
 _NOT_IN_A_FORMAT = re.compile(r"BLANK|ZEROS|CONSOLE_HEADER|SCRIPTS_PATH|.*(ATTRIBUTE|METHOD|METRICS|RULE)")
