@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-from enum import Enum, auto
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -29,7 +28,7 @@ from .wal import Identity
 REMOVED: Final = "the member has been permanently removed from the cluster"
 SUPERSEDED: Final = "the cluster was recovered or restored without it"
 HAS_SEEN_CLUSTER: Final = "has seen a cluster at these addresses. To start afresh, stop all nodes first"
-_RESTORE: Final = "'tercetutl snapshot restore'"
+_RESTORE: Final = "restore it into a new directory, with 'tercetutl snapshot restore --skip-hash-check'"
 
 
 # The inputs.
@@ -39,10 +38,7 @@ class EtcdFiles(Struct, frozen=True, kw_only=True):
     """What is beside a database in etcd's format. A restore also writes that format."""
 
     has_log: bool = False  # etcd's segments are in the WAL directory
-    has_restored_log: bool = False  # some are in ``default_wal``, although the member has --wal-dir
     has_imported_log: bool = False  # some are in ``imported_wal``
-    has_staged_backend: bool = False
-    has_imported_database: bool = False  # an earlier import is complete
 
 
 class Stored(Struct, frozen=True, kw_only=True):
@@ -54,7 +50,8 @@ class Stored(Struct, frozen=True, kw_only=True):
     has_backend: bool = False
     has_log: bool = False  # Tercet's segments are in the WAL directory
     log: Identity | None = None  # the IDs in them; None if there are none, or their header is damaged
-    has_other_log: bool = False  # ``default_wal`` has a WAL with other IDs, although the member has --wal-dir
+    has_other_log: bool = False  # ``default_wal`` has segments, but the member's --wal-dir is elsewhere
+    has_staged_backend: bool = False  # an import is incomplete
     etcd: EtcdFiles | None = None  # None: there is no database in etcd's format
     has_only_placeholder: bool = False
     has_kept_copy: bool = False
@@ -108,16 +105,12 @@ class DiscardRequest(Struct, frozen=True):
     """Delete the request, which would otherwise found an empty cluster after a loss of the data."""
 
 
-class ImportStep(Enum):
-    TAKE_RESTORED_LOG = auto()  # the restore had no --wal-dir, but the member has
-    CONVERT = auto()
-    RETIRE_DATABASE = auto()  # the last step of a conversion that a crash has interrupted
-
-
 class ImportEtcd(Struct, frozen=True):
     """Convert etcd's data or a restore (``net.startup.migrate``)."""
 
-    step: ImportStep
+
+class FinishImport(Struct, frozen=True):
+    """Rename the staged backend, which is the last step of an import."""
 
 
 class Repair(Struct, frozen=True):
@@ -161,8 +154,8 @@ class Restart(Struct, frozen=True):
 
 
 Start: TypeAlias = (
-    Refuse | RepeatDiagnosis | ReportDamage | ImportEtcd | Repair | ForceRecovery | IgnoreForceFlag
-    | DiscardRequest | FindPlace | Bootstrap | Restart
+    Refuse | RepeatDiagnosis | ReportDamage | ImportEtcd | FinishImport | Repair | ForceRecovery
+    | IgnoreForceFlag | DiscardRequest | FindPlace | Bootstrap | Restart
 )  # fmt: skip
 
 
@@ -187,6 +180,8 @@ def _decide_on_data(stored: Stored, settings: Settings) -> Start:
     # 2. A restore or etcd's data is imported, or else refused.
     if stored.etcd is not None:
         return _decide_import(stored, stored.etcd)
+    if stored.has_staged_backend and not stored.has_backend:
+        return FinishImport()
 
     # 3. The backend and the WAL must belong together.
     if refusal := _refuse_unmatched_log(stored, settings):
@@ -227,33 +222,31 @@ def _decide_import(stored: Stored, etcd: EtcdFiles) -> ImportEtcd | Refuse:
     """Decide what happens to a database in etcd's format. It is never ignored."""
     paths = stored.paths
     database = paths.etcd_database
-    has_begun = etcd.has_imported_log and not etcd.has_imported_database
     if stored.has_backend:
         if etcd.has_log:
             return Refuse(
                 f"{paths.wal} has etcd's WAL, but {paths.backend} is Tercet's database. After a rollback to "
                 f"etcd, move {paths.backend} aside to import etcd's data again. Otherwise correct --wal-dir"
             )
-        if has_begun:
-            return ImportEtcd(ImportStep.RETIRE_DATABASE)
         return Refuse(
-            f"{database} was copied into a member that already has data. Move that file out of "
-            f"{paths.data_dir}. To replace the data with it, then pass it to {_RESTORE}"
+            f"{database} is a database that this member does not use, because it already has data. To keep "
+            f"that data, move the file out of {paths.data_dir}. To use the file instead, {_RESTORE}"
         )
-    # An import writes Tercet's WAL while its backend is staged, so only then may it delete that WAL again.
-    if stored.has_log and not (has_begun and etcd.has_staged_backend):
+    # An import moves etcd's WAL, and writes Tercet's, only while its backend is staged.
+    if stored.has_staged_backend and (etcd.has_log or etcd.has_imported_log or stored.has_other_log):
+        return ImportEtcd()
+    if stored.has_log or (etcd.has_log and stored.has_other_log):
         # An operator restores after a mistaken deletion, and the old WAL would repeat that deletion.
         return Refuse(
             f"{database} was restored or is etcd's, but the WAL in {paths.wal} belongs to earlier data. To "
             f"use the database, move the files of {paths.wal} aside, or pass the --wal-dir of the restore"
+            + (f". If that WAL does belong to it, move {paths.default_wal} aside" if etcd.has_log else "")
         )
-    if etcd.has_log or has_begun:
-        return ImportEtcd(ImportStep.CONVERT)
-    if etcd.has_restored_log and not etcd.has_imported_log:
-        return ImportEtcd(ImportStep.TAKE_RESTORED_LOG)
+    if etcd.has_log or stored.has_other_log:  # in the second case, the restore had no --wal-dir
+        return ImportEtcd()
     return Refuse(
         f"{database} is a database, but {paths.wal} has no WAL for it. Pass the --wal-dir of its restore or "
-        f"of etcd. If there is none, move that file out of {paths.data_dir}, and pass it to {_RESTORE}"
+        f"of etcd. If there is none, {_RESTORE}"
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Final, TypeVar
 
 import msgspec
@@ -53,6 +53,8 @@ class DataDirectory(DataPaths):
             voter=self.read(VOTER),
             has_backend=self.has_backend(),
             has_log=self.has_log(),
+            has_other_log=self.has_other_log(),
+            has_staged_backend=self.has_staged_backend(),
             has_only_placeholder=self.has_only_placeholder(),
             has_kept_copy=self.has_kept_copy(),
             has_request=self.has_request(),
@@ -60,24 +62,14 @@ class DataDirectory(DataPaths):
         if self.has_etcd_database():
             etcd_segments = self.etcd_segments(self.wal)
             etcd = EtcdFiles(
-                has_log=bool(etcd_segments),
-                has_restored_log=bool(self.wal_dir and self.etcd_segments(self.default_wal)),
-                has_imported_log=bool(self.etcd_segments(self.imported_wal)),
-                has_staged_backend=self._disk.exists(self.staged_backend),
-                has_imported_database=self._disk.exists(self.imported_database),
+                has_log=bool(etcd_segments), has_imported_log=bool(self.etcd_segments(self.imported_wal))
             )
-            return msgspec.structs.replace(
-                stored, etcd=etcd, has_log=self.segments(self.wal) != etcd_segments
-            )
+            has_log = self.segments(self.wal) != etcd_segments
+            return msgspec.structs.replace(stored, etcd=etcd, has_log=has_log)
         try:
-            log = self.log_identity()
+            return msgspec.structs.replace(stored, log=self.log_identity())
         except Damaged as damage:
             return msgspec.structs.replace(stored, damage=str(damage))
-        other_log = None
-        if self.wal_dir:
-            with suppress(Corruption, UnsupportedFormat):  # no start could use such a WAL
-                other_log = DataDirectory(self._world, self.data_dir).log_identity()
-        return msgspec.structs.replace(stored, log=log, has_other_log=other_log not in (None, log))
 
     # Side files.
 
@@ -211,6 +203,12 @@ class DataDirectory(DataPaths):
     def has_log(self) -> bool:
         return bool(self.segments(self.wal))
 
+    def has_other_log(self) -> bool:
+        """Return whether ``default_wal`` has segments, although the WAL is in another directory."""
+        if not self.wal_dir or not self.segments(self.default_wal):
+            return False
+        return self._disk.real_path(self.wal) != self._disk.real_path(self.default_wal)
+
     def log_identity(self) -> Identity | None:
         """Return the IDs in the WAL, or None if there is no WAL. Raises ``Damaged``."""
         segments = self.segments(self.wal)
@@ -221,6 +219,13 @@ class DataDirectory(DataPaths):
 
     def has_backend(self) -> bool:
         return self._disk.exists(self.backend)
+
+    def has_staged_backend(self) -> bool:
+        """Return whether an import is incomplete. Beside the placeholder, the file is a snapshot."""
+        is_importing = self.has_etcd_database() or (
+            self._disk.exists(self.imported_database) and not self._disk.exists(self.etcd_database)
+        )
+        return is_importing and self._disk.exists(self.staged_backend)
 
     def has_kept_copy(self) -> bool:
         return self._disk.exists(self.kept_copy)

@@ -223,9 +223,10 @@ def _restore_steps(
     ]  # fmt: skip
     moves = [_move_aside(disk, member_dir), _move(DataPaths(restored_dir).member, member_dir)]
     if config.wal_dir:
-        restored_wal_dir = _unused_path(disk, f"{config.wal_dir}.restored")
+        wal_dir = posixpath.normpath(config.wal_dir)  # without a trailing slash
+        restored_wal_dir = _unused_path(disk, f"{wal_dir}.restored")
         restore_args += ["--wal-dir", restored_wal_dir]
-        moves += [_move_aside(disk, config.wal_dir), _move(restored_wal_dir, config.wal_dir)]
+        moves += [_move_aside(disk, config.wal_dir), _move(restored_wal_dir, wal_dir)]
     if summary is None:
         explanation = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
     elif summary.intact:
@@ -338,7 +339,7 @@ def _move(old: str, new: str) -> str:
 
 def _move_aside(disk: Disk, path: str) -> str:
     """Return a command that moves a path aside. Suggested commands never delete data."""
-    return _move(path, _unused_path(disk, f"{path}.damaged"))
+    return _move(path, _unused_path(disk, f"{posixpath.normpath(path)}.damaged"))
 
 
 def _unused_path(disk: Disk, path: str) -> str:

@@ -22,6 +22,7 @@ from tercet.core.start import (
     Done,
     Exclude,
     FindPlace,
+    FinishImport,
     ForceRecovery,
     IgnoreForceFlag,
     ImportEtcd,
@@ -47,7 +48,7 @@ from ..config.member_config import CLUSTER_TOKEN, MemberConfig
 from ..connections.listeners import Listeners, with_auto_certificates
 from ..directory.side_files import PEERS, VOTER, StoredPeers
 from ..replica.replica import Replica
-from ..startup.migrate import import_etcd
+from ..startup.migrate import finish_import, import_etcd
 from ..startup.recovery import BootstrapResult, RecoveredState, recover
 from ..startup.revision_raise import append_raise
 from ..world import World
@@ -150,8 +151,10 @@ class Starter:
             case DiscardRequest():
                 self._directory.discard_request()
                 self._has_discarded_request = True
-            case ImportEtcd(step):
-                await import_etcd(world, self._directory, step, will_force=self._config.force_new_cluster)
+            case ImportEtcd():
+                await import_etcd(world, self._directory, will_force=self._config.force_new_cluster)
+            case FinishImport():
+                finish_import(world, self._directory)
             case Repair():
                 await self._listen()
                 await repair_at_start(world, self._config, self._listeners, stored, decision)

@@ -198,6 +198,9 @@ class RealDisk:
     def exists(self, path: str) -> bool:
         return os.path.exists(self._resolve(path))
 
+    def real_path(self, path: str) -> str:
+        return os.path.realpath(self._resolve(path))
+
     def list(self, path: str) -> list[str]:
         return sorted(os.listdir(self._resolve(path)))
 

@@ -6,9 +6,9 @@ Tercet backend and a WAL with the entries after that index. etcd's files are pre
 stale, and a recovery that follows etcd's guides would silently restore the old ``member/snap/db``.
 
 The migration is crash-safe, and a rejected one changes nothing. etcd's files are only moved, and only after
-they have been read and a temporary backend is written. The new WAL is created next, and the backend is
-renamed into place. Without a backend, the next start finds etcd's WAL in either directory and repeats the
-migration. The database is renamed last; if a crash prevents that, the next start does it.
+they have been read and a complete backend is staged. While that is there, the next start repeats the
+migration, wherever etcd's segments are. The new WAL is created next, and etcd's database is renamed. The
+backend is renamed last, so it is never beside a database that it has come from.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from tercet.core.etcd.wal import (
     v2_store_at,
 )
 from tercet.core.raft.types import Entry
-from tercet.core.start import ImportStep
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
@@ -40,7 +39,7 @@ from ..world import World
 from .restore import write_backend
 
 
-async def import_etcd(world: World, directory: DataDirectory, step: ImportStep, *, will_force: bool) -> None:
+async def import_etcd(world: World, directory: DataDirectory, *, will_force: bool) -> None:
     """Execute ``core.start.ImportEtcd``.
 
     Args:
@@ -53,23 +52,12 @@ async def import_etcd(world: World, directory: DataDirectory, step: ImportStep, 
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """
-    match step:
-        case ImportStep.TAKE_RESTORED_LOG:
-            world.disk.rename(directory.default_wal, directory.imported_wal)
-            world.disk.sync_dir(directory.member)
-        case ImportStep.CONVERT:
-            await _convert(world, directory, will_force=will_force)
-            _retire_database(world, directory)
-        case ImportStep.RETIRE_DATABASE:
-            _retire_database(world, directory)
-
-
-async def _convert(world: World, directory: DataDirectory, *, will_force: bool) -> None:
-    """Read etcd's files under its lock, and write a backend and a WAL."""
     disk = world.disk
     database = directory.etcd_database
-    # A crash may have left some segments in each directory, or one in both.
-    paths = (*directory.etcd_segments(directory.imported_wal), *directory.etcd_segments(directory.wal))
+    # A crash may have left some segments in each directory, or one in two of them.
+    moved = [directory.imported_wal] if directory.has_staged_backend() else []
+    sources = (*moved, directory.default_wal, directory.wal)
+    paths = [path for source in sources for path in directory.etcd_segments(source)]
     segments = {posixpath.basename(path): path for path in paths}
     try:
         lock = disk.lock(database)  # a running etcd holds this lock
@@ -82,22 +70,22 @@ async def _convert(world: World, directory: DataDirectory, *, will_force: bool) 
         if will_force:
             log = padded_to(log, source.state().applied_index)
         await _migrate(world, directory, log, source)
+        disk.rename(database, directory.imported_database)
     finally:
         file.close()
         lock.release()
 
 
-def _retire_database(world: World, directory: DataDirectory) -> None:
-    """Replace etcd's database, whose content is in the backend, with the placeholder."""
-    # The backend's name must be durable first, or a power cut could leave neither it nor the database.
+def finish_import(world: World, directory: DataDirectory) -> None:
+    """Execute ``core.start.FinishImport``."""
+    world.disk.sync_dir(directory.snap)  # a killed process may have skipped this
+    world.disk.rename(directory.staged_backend, directory.backend)
     world.disk.sync_dir(directory.member)
-    world.disk.rename(directory.etcd_database, directory.imported_database)
-    world.disk.sync_dir(directory.snap)
     directory.write_placeholder()
 
 
 async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source: Import) -> None:
-    """Write a backend and a WAL from etcd's database (``source``) and log. The last rename commits it."""
+    """Write a backend and a WAL from etcd's database (``source``) and log."""
     state = source.state()
     index = state.applied_index
     term = log.term_at(index)
@@ -105,17 +93,20 @@ async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source:
         raise MigrationError(f"etcd's WAL does not contain entry {index}, the applied index of its database")
     members, rejected = read_membership(log, state, _snap_files(world, directory))
     entries = convert(log, index, rejected)
-    staged = directory.staged_backend
     disk = world.disk
 
     # Stage the backend.
-    _remove_earlier_attempt(world, directory)
+    unfinished = f"{directory.backend}.tmp"
+    for leftover in (unfinished, f"{unfinished}-lock"):
+        if disk.exists(leftover):
+            disk.remove(leftover)
     v2_store = _migrated_v2_store(world, directory, log, source, index)
     # etcd does not record every entry in the applied index, so only a log that ends there shows a restore.
     is_snapshot = is_new(log, index) and not entries
     machines = machine_rows_of(source)
     job = RestoreJob(source, members, index, term, v2_store, machines=machines, is_snapshot=is_snapshot)
-    await write_backend(world, staged, job)
+    await write_backend(world, unfinished, job)
+    disk.rename(unfinished, directory.staged_backend)
     disk.sync_dir(directory.member)
     world.probe.point("adopt.staged")
 
@@ -126,7 +117,6 @@ async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source:
     directory.mark()
     world.probe.point("adopt.logged")
 
-    disk.rename(staged, directory.backend)
     world.probe.log(
         "info", "migrated an etcd data directory; its WAL was moved", path=directory.imported_wal,
         applied_index=index, entries=len(entries),
@@ -172,36 +162,22 @@ def _snap_files(world: World, directory: DataDirectory) -> Iterator[bytes]:
             yield world.disk.read(posixpath.join(directory.snap, name))
 
 
-def _remove_earlier_attempt(world: World, directory: DataDirectory) -> None:
-    """Delete what an interrupted import has written. The WAL goes first: the backend marks it as unused."""
-    disk = world.disk
-    etcd_segments = directory.etcd_segments(directory.wal)
-    own_segments = [path for path in directory.segments(directory.wal) if path not in etcd_segments]
-    for path in own_segments:
-        disk.remove(path)
-    if own_segments:
-        disk.sync_dir(directory.wal)
-    for leftover in (directory.staged_backend, f"{directory.staged_backend}-lock"):
-        if disk.exists(leftover):
-            disk.remove(leftover)
-
-
 def _move_etcd_wal_aside(world: World, directory: DataDirectory) -> None:
-    """Move etcd's WAL to ``imported_wal``. A crash may duplicate a file, but loses none."""
+    """Move etcd's WAL to ``imported_wal``, and delete the segments of an earlier attempt.
+
+    A crash may duplicate a file, but loses none.
+    """
     disk = world.disk
     disk.make_dirs(directory.imported_wal)
-    if not disk.exists(directory.wal):
-        return
-    if directory.wal_dir:  # it may be on another file system, and have other files, such as lost+found
-        for path in directory.etcd_segments(directory.wal):
-            disk.write_atomic(
-                posixpath.join(directory.imported_wal, posixpath.basename(path)), disk.read(path)
-            )
-            disk.remove(path)
-    else:
-        for name in disk.list(directory.wal):
-            path = posixpath.join(directory.wal, name)
-            if path != directory.wal_lock:
-                disk.rename(path, posixpath.join(directory.imported_wal, name))
+    for source in filter(disk.exists, dict.fromkeys((directory.default_wal, directory.wal))):
+        for path in directory.etcd_segments(source):
+            target = posixpath.join(directory.imported_wal, posixpath.basename(path))
+            if source == directory.default_wal:
+                disk.rename(path, target)
+            else:  # --wal-dir may be on another file system
+                disk.write_atomic(target, disk.read(path))
+                disk.remove(path)
         disk.sync_dir(directory.imported_wal)
-    disk.sync_dir(directory.wal)
+        disk.sync_dir(source)
+    for path in directory.segments(directory.wal):
+        disk.remove(path)

@@ -58,6 +58,14 @@ def test_missing_path_raises_file_not_found(machine: Machine) -> None:
     machine.run(body)
 
 
+def test_real_path_is_equal_for_all_spellings_of_a_path(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        real_path, top = world.disk.real_path, machine.folder
+        assert real_path(f"{top}/wal") == real_path(f"{top}//./wal/") != real_path(f"{top}/other")
+
+    machine.run(body)
+
+
 def test_directory_listing_is_sorted(machine: Machine) -> None:
     async def body(world: World) -> None:
         disk, top = world.disk, f"{machine.folder}/one/two"

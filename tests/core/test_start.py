@@ -21,10 +21,10 @@ from tercet.core.start import (
     EtcdFiles,
     Exclude,
     FindPlace,
+    FinishImport,
     ForceRecovery,
     IgnoreForceFlag,
     ImportEtcd,
-    ImportStep,
     Outcome,
     Refuse,
     Rejoin,
@@ -81,7 +81,15 @@ def directories():
             yield replace(native, identity=identity, voter=voter)
         for identity in (StoredIdentity(), StoredIdentity(join=Join(OWN, Stage.EMPTY))):
             yield replace(native, identity=identity, has_request=True)
-            yield from (replace(files, identity=identity, etcd=etcd) for etcd in ETCD_FILES)
+            for etcd, has_other_log, is_staged in product(ETCD_FILES, BOTH, BOTH):
+                yield replace(
+                    files,
+                    identity=identity,
+                    etcd=etcd,
+                    has_other_log=has_other_log,
+                    has_staged_backend=is_staged,
+                )
+            yield replace(native, identity=identity, has_staged_backend=True)
             yield replace(native, identity=identity, has_other_log=True)
             yield replace(native, identity=identity, has_only_placeholder=True)
             yield replace(native, identity=replace(identity, is_restoring=True))
@@ -109,7 +117,6 @@ def is_disposable(stored, settings):
 
 def test_every_decision_is_reached(starts):
     assert {type(decision) for _, _, decision in starts} == set(Start.__args__)
-    assert {decision.step for _, _, decision in of_kind(starts, ImportEtcd)} == set(ImportStep)
 
 
 def test_excluded_data_never_votes(starts):
@@ -145,17 +152,14 @@ def test_member_never_runs_beside_a_restore_another_log_or_damage(starts):
         assert stored.etcd is None
         assert not (stored.has_other_log or stored.has_only_placeholder or stored.identity.is_restoring)
         assert not stored.damage
+        assert stored.has_backend or not stored.has_staged_backend
 
 
 def test_import_never_replaces_a_backend_or_a_log_that_it_has_not_written(starts):
-    for stored, _, decision in of_kind(starts, ImportEtcd):
-        etcd = stored.etcd
-        has_begun = etcd.has_imported_log and not etcd.has_imported_database
-        if decision.step is ImportStep.RETIRE_DATABASE:
-            assert stored.has_backend and has_begun and not etcd.has_log
-        else:
-            assert not stored.has_backend
-            assert not stored.has_log or (has_begun and etcd.has_staged_backend)
+    for stored, _, _ in of_kind(starts, ImportEtcd, FinishImport):
+        assert not stored.has_backend
+        if not stored.has_staged_backend:  # exactly one WAL is there, and it is not Tercet's
+            assert not stored.has_log and stored.etcd.has_log != stored.has_other_log
 
 
 def test_only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):

@@ -200,6 +200,8 @@ class Adoption:
         """Assert that each etcd file is unchanged: at its own path, in ``wal.etcd`` or as ``db.etcd``."""
         now = self.sim.host("n").disk.files
         for path, data in self.files.items():
+            if path.endswith(".tmp"):  # preallocated, without records
+                continue
             paths = (path, path.replace("/wal/", "/wal.etcd/"), f"{path}.etcd")
             assert data in [bytes(now[write_files].data) for write_files in paths if write_files in now], path
 

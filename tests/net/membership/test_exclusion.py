@@ -14,6 +14,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.startup.disasters import (
+    SETTLE_SECONDS,
     get,
     in_unchecked_cluster,
     put,

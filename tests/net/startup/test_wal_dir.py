@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -98,8 +99,51 @@ async def test_restore_with_a_wal_directory_needs_it_and_may_be_repeated(site, w
 async def test_wal_directory_that_would_hide_the_wal_is_refused(site):
     await site.back_up_and_delete("")
     await site.assert_refuses("wal", "data/member/wal has a WAL that --wal-dir=wal would hide")
-    shutil.copytree("data/member/wal", "wal")  # as when it moves to a disk of its own
+    os.symlink("data/member/wal", "link")
+    assert await site.order("link/") is None
+    shutil.move("data/member/wal", "wal")  # as when it gets a disk of its own
     assert await site.order("wal") is None
+
+
+async def test_old_wal_with_the_same_ids_is_not_replayed_onto_an_imported_restore(site):
+    await site.back_up_and_delete("wal")
+    await site.restore()
+    assert await site.order("") == "paid"
+    await site.assert_refuses("wal", "would hide")
+
+
+async def test_wal_of_an_earlier_restore_is_not_taken_for_that_of_the_latest(site):
+    await site.back_up_and_delete("")
+    await site.restore("wal")
+    await site.restore()
+    await site.assert_refuses("wal", "belongs to earlier data")
+
+
+async def test_import_that_is_rejected_moves_no_file(site):
+    await site.back_up_and_delete("")
+    await site.restore()
+    lock = client_world("test").disk.lock("data/member/snap/db")  # as a running etcd holds it
+    try:
+        await site.assert_refuses("wal", "etcd is still running")
+    finally:
+        lock.release()
+
+
+async def test_backup_that_is_copied_into_an_imported_directory_is_refused(site):
+    await site.back_up_and_delete("")
+    await site.restore()
+    await site.order("")
+    os.remove("data/member/snap/db.etcd")
+    shutil.copy("backup.db", "data/member/snap/db")
+    await site.assert_refuses("", "a database that this member does not use")
+
+
+async def test_steps_for_a_lost_wal_have_no_trailing_slash(site):
+    await site.back_up_and_delete("wal/")
+    shutil.rmtree("wal")
+    with pytest.raises(tercet.MemberStopped, match="has no WAL") as raised:
+        await site.order("wal/")
+    assert "wal/." not in str(raised.value)
 
 
 async def test_damaged_placeholder_is_no_database(site):
