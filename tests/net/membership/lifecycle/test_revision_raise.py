@@ -1,0 +1,239 @@
+"""A restore or a recovery of a node lowers no fencing token, and ends the subscriptions of its clients."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.command import Command
+from tercet.core.revision_raise import TARGET_MAX
+from tercet.jepsen_like.mutations.mutation import replaced
+from tercet.net.membership import starting
+from tercet.net.startup.recovery import RecoveredState
+from tercet.net.startup.revision_raise import append_raise
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.net.startup.disasters import in_unchecked_cluster, put, reboot
+
+YEAR_NS = 365 * 86_400 * 10**9
+
+
+@dataclass
+class Booked:
+    guest: str
+
+
+class Hotel(tercet.StateMachine):
+    events = (Booked,)
+
+    @tercet.command
+    def book(self, guest: str) -> None:
+        self.emit(Booked(guest))
+
+
+async def start(site: Deployment, node: Node) -> None:
+    await site.start(node)
+    await site.until(lambda: node.db)
+
+
+async def found_alone(site: Deployment, **flags: object) -> Node:
+    (node,) = site.add("a")
+    node.flags = {"machines": [Hotel], **flags}
+    await start(site, node)
+    site.detach_checkers()
+    return node
+
+
+async def next_token(site: Deployment, node: Node) -> int:
+    async with site.connect(node) as db, db.lock("door") as held:
+        return held.revision
+
+
+async def rewind(site: Deployment, node: Node, how: str, backup: bytes) -> None:
+    if how == "restore":
+        await site.restore(node, backup)
+        site.lost_ids.clear()  # a restore derives the member's ID from its address
+    elif how == "recover":
+        await site.recover(node)
+    else:
+        node.flags["force_new_cluster"] = True
+
+
+def raise_count(site: Deployment, node: Node) -> int:
+    log = site.raft_node(node).state.log
+    entries = log.entries(log.base_index + 1, log.last_index)
+    return sum(entry.data[:1] == bytes([Command.RAISE_REVISION]) for entry in entries)
+
+
+@pytest.mark.parametrize("how", ["restore", "recover", "flag"])
+@simulated
+async def test_node_raises_its_revision_once_and_others_join_it(site: Deployment, how: str) -> None:
+    node, *others = await site.found("abc")
+    site.detach_checkers()
+    backup = await site.back_up(node)
+    await site.wipe(*others)
+    await rewind(site, node, how, backup)
+    await start(site, node)
+    raised = site.raft_node(node).machine.store.compacted
+    assert 0 < site.world._sim.host(node.host).clock.wall_ns() // 1000 - raised < 60e6
+    assert await next_token(site, node) > raised
+    async with site.connect(node) as db:
+        with pytest.raises(tercet.Rejected, match="compacted"):
+            await db.range(prefix="", revision=raised - 1)
+    await start(site, node)
+    await site.start(*others)
+    await site.converge()
+    assert raise_count(site, node) == 1
+    assert {site.raft_node(one).machine.store.compacted for one in site.nodes.values()} == {raised}
+
+
+@pytest.mark.parametrize("has_peers", [True, False])
+@pytest.mark.parametrize("version", [0, RAISED_REVISION - 1])
+@simulated
+async def test_tokens_rise_across_two_restores_of_one_file(
+    site: Deployment, has_peers: bool, version: int
+) -> None:
+    (node,) = site.add("a")
+    node.flags = {"max_apply_version": version}
+    if not has_peers:
+        node.peers = None
+        node.flags |= {"listen_peer_urls": "http://0.0.0.0:2380", "initial_advertise_peer_urls": node.url}
+        node.flags["listen_client_urls"] = "http://0.0.0.0:2379"
+        node.flags["advertise_client_urls"] = f"http://{node.host}:2379"
+    await start(site, node)
+    site.detach_checkers()
+    await trio.sleep(1)
+    backup = await site.back_up(node)
+    del node.flags["max_apply_version"]
+    for _ in range(2):
+        tokens = [await next_token(site, node) for _ in range(5)]
+        await rewind(site, node, "restore", backup)
+        await start(site, node)
+        assert await next_token(site, node) > max(tokens)
+
+
+@pytest.mark.parametrize("how", ["restore", "recover"])
+@simulated
+async def test_power_cut_between_the_raise_and_the_first_request_leads_to_one_raise(
+    site: Deployment, how: str
+) -> None:
+    node = await found_alone(site)
+    backup = await site.back_up(node)
+    host = site.world._sim.host(node.host)
+
+    async def append_with_power_cut(operations: int, *arguments: Any) -> RecoveredState:
+        host.arm("disk", operations)
+        return await append_raise(*arguments)
+
+    for operations in range(1, 100):
+        token = await next_token(site, node)
+        await rewind(site, node, how, backup)
+        with replaced(starting, "append_raise", partial(append_with_power_cut, operations)):
+            await site.start(node)
+            await site.until(lambda: node.db or not site.world._sim.running(node.host))
+        has_served = host.is_armed("disk")
+        host.disarm()
+        await site.stop(node)
+        site.world._sim.restart(node.host)
+        await start(site, node)
+        assert await next_token(site, node) > token
+        incarnation = site.raft_node(node).incarnation
+        log = site.raft_node(node).state.log
+        kinds = [entry.data[:1] for entry in log.entries(incarnation.index, log.last_index)]
+        assert kinds.count(bytes([Command.RAISE_REVISION])) == 1
+        if has_served:
+            break
+    assert has_served and operations > 2
+
+
+@simulated
+async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Deployment) -> None:
+    node = await found_alone(site, max_apply_version=RAISED_REVISION - 1)
+    await site.recover(node)
+    await start(site, node)
+    assert "--max-apply-version" in site.messages(node)
+    del node.flags["max_apply_version"]
+    await start(site, node)
+    await site.until(lambda: site.raft_node(node).machine.apply_version.active >= RAISED_REVISION)
+    await start(site, node)
+    assert site.raft_node(node).machine.store.compacted == -1
+
+
+@simulated
+async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    await site.recover(node)
+    clock.jump(1_000_000 * YEAR_NS)
+    await start(site, node)
+    token = await next_token(site, node)
+    assert TARGET_MAX < token < TARGET_MAX + 100
+    await site.recover(node)
+    clock.jump(-1_000_050 * YEAR_NS)
+    await start(site, node)
+    assert token < await next_token(site, node) < token + 100
+    assert "the clock has" in site.messages(node)
+
+
+@pytest.mark.parametrize("how", ["restore", "recover"])
+@pytest.mark.parametrize("unread_count", [0, 2])
+@simulated
+async def test_subscription_ends_when_its_client_follows(
+    site: Deployment, how: str, unread_count: int
+) -> None:
+    node = await found_alone(site)
+    backup = await site.back_up(node)
+    async with site.connect(node) as client:
+        for number in range(1 + unread_count):
+            await client.call(Hotel.book, f"old {number}")
+        events = client.subscribe(Hotel, Booked, since=0)
+        not_started = client.subscribe(Hotel, Booked)
+        named = client.subscribe(Hotel, Booked, name="mail")
+        assert await anext(events) == (1, Booked("old 0"))
+        await rewind(site, node, how, backup)
+        await start(site, node)
+        async with site.connect(node) as db:
+            for number in range(4):
+                await db.call(Hotel.book, f"new {number}")
+        if unread_count:  # otherwise the subscription's own request moves the client
+            await client.get("key")
+        for _ in range(2):
+            with pytest.raises(tercet.EventsLost, match="restored or recovered") as lost:
+                await anext(events)
+        assert (events.position, lost.value.first) == (1, 1)
+        async with not_started, named:
+            await client.call(Hotel.book, "last")
+            assert (await anext(not_started))[1] == Booked("last")
+            assert (await anext(named))[0] == 1
+
+
+@simulated
+async def test_restore_of_several_voters_keeps_the_revision(site: Deployment) -> None:
+    nodes = await site.found("ab")
+    site.detach_checkers()
+    backup = await site.back_up(nodes[0])
+    cluster = ",".join(f"{node.name}={node.url}" for node in nodes)
+    for node in nodes:
+        await site.restore(node, backup, f"--initial-cluster {cluster}")
+    await site.start(*nodes)
+    assert await next_token(site, nodes[0]) < 1000
+
+
+@pytest.mark.costly
+def test_recovered_member_with_etcds_flags_keeps_its_revision() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await put(cluster, "n1", b"value")
+        cluster.reconfigure("n1", force_new_cluster=True)
+        await reboot(sim, "n1")
+        machine = cluster.replicas["n1"].machine
+        assert machine.incarnation.ancestors and machine.revision == 2
+
+    in_unchecked_cluster(test, members=1)
