@@ -1,7 +1,7 @@
 """The operator's procedures that end a run: a recovery, a restore, a replacement, and the life cycle.
 
 Each follows its runbook under faults of its own, on the data and the settings that the run has left, and
-checks what the documentation promises. A recovery or a restore may lose writes and reuse revisions by design,
+checks what the documentation promises. A recovery or a restore may lose writes, and reuse or skip revisions,
 and an automatic promotion takes longer than the fault phase of most runs. So these are not kinds of fault,
 like the jobs in ``operator``: one of them runs after all other checks have passed, without the checkers.
 """
@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 
 import trio
 
+from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.errors import TercetError
 from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -68,6 +69,7 @@ _PENDING_CHANGE_PROBABILITY: Final = 0.5  # that a membership change is in progr
 _ABSENT_PEER_URL: Final = "http://absent:2380"
 _BACKUP_FILE: Final = "/backup.db"
 _UNUSED_KEY: Final = b"\0probe"
+_TOKEN_KEY: Final = b"\0token"
 _MEMBERSHIP: Final = ObjectId.component(Component.MEMBERSHIP)
 _STORAGE: Final = ObjectId.component(Component.STORAGE)
 
@@ -108,6 +110,7 @@ class _Procedure:
         self._key_numbers = itertools.count()
         #: The revision of each key that must survive. A lease may expire, so these keys have none.
         self._surviving_revisions = _revisions_of(self._machine_of(cluster.names[0]))
+        self._highest_token = self._machine_of(cluster.names[0]).revision
 
     # -- Recover from a lost quorum ---------------------------------------------------------------
 
@@ -195,6 +198,7 @@ class _Procedure:
             await self._run_recover_command(survivor)
             self._cluster.start_one(survivor)
         await self._check_data("recovery keeps acknowledged writes", survivor)
+        await self._check_tokens("tokens rise across a recovery", survivor)
         member_count = len(self._cluster.replicas[survivor].members())
         if member_count != 1:
             detail = f"after the recovery, its cluster has {member_count} members"
@@ -494,7 +498,9 @@ class _Procedure:
         cluster = self._cluster
         survivor, *lost = self._rng.sample(cluster.names, len(cluster.names))
         async with self._keeping_client():
-            for name in cluster.names:
+            self._inject("power-cut", survivor)
+            await self._issue_tokens(lost)
+            for name in lost:
                 self._inject("power-cut", name)
             await self._recover_survivor(survivor, uses_flag=self._rng.random() < 0.5)
         for name in lost:
@@ -518,13 +524,14 @@ class _Procedure:
         await self._check_data("a new member has all writes", lost[0])
 
     async def restore_alone_and_lose_all_disks(self) -> None:
-        """Restore one node alongside its cluster. Then wipe all nodes but one, and that one too."""
+        """Restore one node alongside its cluster. Wipe all nodes but one, then that one, and restore."""
         cluster = self._cluster
         last = self._rng.choice(sorted(cluster.names)[1:])  # only the first name can found
         wiped = [name for name in cluster.names if name != last]
         restored = self._rng.choice([name for name in wiped if name != cluster.leader()])
         backups: list[bytes] = []
         await self._save_snapshot(last, backups.append)
+        await self._issue_tokens([last])
         cluster.wipe(restored)
         await self._sim.start(restored, partial(self._restore_command, [restored], backups[0], 0)).done.wait()
         await self._check_no_start("a backup waits alongside its cluster", [restored])
@@ -539,6 +546,22 @@ class _Procedure:
         await self._check_no_start("no founding alongside a node with data", wiped)
         cluster.wipe(last)
         await self._check_no_start("no founding by a node that has seen a cluster", cluster.names)
+
+        for name in cluster.names:
+            self._inject("kill", name)
+        for _ in range(2):  # a fixed increase would repeat the tokens of the first restore
+            await self._restore_node(restored, backups[0])
+            await self._check_tokens("tokens rise across a restore", restored)
+            await self._issue_tokens([restored])
+
+    async def _restore_node(self, name: str, backup: bytes) -> None:
+        """Make a backup a node's only data, and wait until it serves. Its first start may lose power."""
+        self._cluster.wipe(name)
+        await self._sim.start(name, partial(self._restore_command, [name], backup, 0)).done.wait()
+        with self._injecting("crash-at-disk", name, amount=self._rng.randint(1, 60)):
+            self._cluster.start_one(name)
+            await self._sim.sleep(_DECISION_SECONDS)
+        await self._check_data("a backup has all earlier writes", name)
 
     async def _check_no_start(self, promise: str, names: Sequence[str]) -> None:
         """Start these nodes unless they run, and check that none of them takes part in Raft."""
@@ -609,6 +632,25 @@ class _Procedure:
         async with trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(write, name)
+
+    async def _issue_tokens(self, names: Sequence[str]) -> None:
+        """Use some revisions, as locks do for their fencing tokens. These writes need not survive."""
+        await self._wait_until_serving(names)
+        async with self._rpc_client(names) as client:
+            for _ in range(3):
+                with suppress(TercetError):  # the database may be full
+                    response = await with_login(client, partial(client.put, _TOKEN_KEY, b""))
+                    self._highest_token = max(self._highest_token, response.header.revision)
+
+    async def _check_tokens(self, promise: str, name: str) -> None:
+        """Check that the next token of a restored or recovered node exceeds all that were issued."""
+        config = self._cluster.config(name)
+        if not config.peers or 0 < config.max_apply_version < RAISED_REVISION:
+            return
+        next_token = self._machine_of(name).revision + 1
+        if next_token <= self._highest_token:
+            detail = f"its next token is {next_token}, but the cluster has issued {self._highest_token}"
+            await self._fail_promise(promise, detail, name, _STORAGE)
 
     async def _check_data(self, promise: str, name: str) -> None:
         """Wait until a member serves requests, and check that it has every key that must survive."""

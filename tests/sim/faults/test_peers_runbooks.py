@@ -12,7 +12,9 @@ from tercet.core import lifecycle
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.membership.auto_promote import AutoPromoter
+from tercet.net.membership.starting import Starter
 from tercet.net.replica.incarnation_guard import IncarnationGuard
+from tercet.net.startup import revision_raise
 
 
 def found_with_empty_majority(original: Any, own: Any, reports: Any) -> Any:
@@ -49,6 +51,9 @@ BUGS = [
     ("stray-nodes", "a stray node stays out", *without("stored-address")),
     ("lost-members-return", "a recovery leaves one cluster", IncarnationGuard, "_abstains", lambda *_: False),
     ("lost-members-return", "a superseded member stays stopped", *without("stored-successor")),
+    ("lost-members-return", "tokens rise across a recovery", Starter, "_needs_raise", lambda *_: False),
+    ("lost-disks", "tokens rise across a restore", Starter, "_needs_raise", lambda *_: False),
+    ("lost-disks", "tokens rise across a restore", revision_raise, "target_at", lambda *_: 10**9),
 ]
 
 
