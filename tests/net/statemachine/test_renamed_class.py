@@ -83,7 +83,7 @@ def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: 
         await world.deploy(Car)
         started = trio.current_time()
         message = await rejection(db)
-        assert trio.current_time() - started < 3 * POLL_SECONDS
+        assert trio.current_time() - started < POLL_SECONDS
         for advice in ('name="seats"', "list its class too", "rename seats car", "delete seats"):
             assert advice in message
         first = world._cluster.names[0]
