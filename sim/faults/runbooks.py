@@ -335,7 +335,9 @@ class _Procedure:
                 )
             )
 
-    async def _restore_command(self, members: Sequence[str], backup: bytes, bump: int, world: World) -> None:
+    async def _restore_command(
+        self, members: Sequence[str], backup: bytes, bump: int, world: World, cluster_token: str = "restored"
+    ) -> None:
         """Take the steps of ``tercetutl snapshot restore`` on a member's empty disk."""
         cluster = self._cluster
         name = world.name
@@ -344,7 +346,7 @@ class _Procedure:
             data_dir=cluster.config(name).data_dir,
             wal_dir=cluster.config(name).wal_dir,
             initial_cluster={member: (cluster.peer_url(member),) for member in members},
-            initial_cluster_token="restored",
+            initial_cluster_token=cluster_token,
             initial_advertise_peer_urls=(cluster.peer_url(name),),
             bump_revision=bump,
             mark_compacted=bump > 0,
@@ -549,15 +551,17 @@ class _Procedure:
 
         for name in cluster.names:
             self._inject("kill", name)
-        for _ in range(2):  # a fixed increase would repeat the tokens of the first restore
-            await self._restore_node(restored, backups[0])
+        for attempt in ("first", "second"):  # a fixed increase would repeat the tokens of the first
+            await self._restore_node(restored, backups[0], cluster_token=attempt)
             await self._check_tokens("tokens rise across a restore", restored)
             await self._issue_tokens([restored])
 
-    async def _restore_node(self, name: str, backup: bytes) -> None:
+    async def _restore_node(self, name: str, backup: bytes, cluster_token: str) -> None:
         """Make a backup a node's only data, and wait until it serves. Its first start may lose power."""
         self._cluster.wipe(name)
-        await self._sim.start(name, partial(self._restore_command, [name], backup, 0)).done.wait()
+        # A new cluster token gives a new member ID, as the checkers require after a lost disk.
+        command = partial(self._restore_command, [name], backup, 0, cluster_token=cluster_token)
+        await self._sim.start(name, command).done.wait()
         with self._injecting("crash-at-disk", name, amount=self._rng.randint(1, 60)):
             self._cluster.start_one(name)
             await self._sim.sleep(_DECISION_SECONDS)
