@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class DataPaths:
-    """The paths of one member. ``net.directory`` reads and writes them."""
+    """The paths of one member. ``net.config.data_directory`` reads and writes them."""
 
     data_dir: str
     wal_dir: str = ""  # of --wal-dir; "": ``default_wal``
@@ -77,5 +77,5 @@ class DataPaths:
         return f"{self.default_wal}.etcd"
 
     def side_file(self, name: str) -> str:
-        """Return the path of one of the small files in ``net.directory.side_files``."""
+        """Return the path of one of the small files in ``net.config.side_files``."""
         return posixpath.join(self.member, name)

@@ -2,7 +2,7 @@
 
 Read from ``decide_start`` down: the first rule that applies decides. ``DataDirectory.inspect`` supplies
 its input, and ``net.membership.starting`` executes the decision. Before that, ``inspect`` itself rejects a
-directory of another format, or with a damaged ``identity`` (``net.directory.side_files``).
+directory of another format, or with a damaged ``identity`` (``net.config.side_files``).
 
 Invariants:
 

@@ -30,8 +30,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.replica.replica import Replica
 
 from ..common.wakeup import Waker
-from ..directory.data_directory import DataDirectory
-from ..directory.side_files import REVISION_SAMPLES
+from ..config.data_directory import DataDirectory
+from ..config.side_files import REVISION_SAMPLES
 from ..world import World
 
 _REVISION_INTERVAL_SECONDS: Final = 300.0

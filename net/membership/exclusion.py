@@ -24,8 +24,8 @@ from tercet.core.start import REMOVED, SUPERSEDED
 from tercet.core.stored_identity import Cause, Exclusion
 
 from ..common.safeguards import Safeguard
+from ..config.data_directory import DataDirectory
 from ..config.member_config import MemberConfig
-from ..directory.data_directory import DataDirectory
 from ..world import World
 from .bootstrap import AlreadyStarted
 

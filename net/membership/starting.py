@@ -45,8 +45,8 @@ from tercet.core.stored_identity import Cause, Exclusion, Join, Stage
 from ..background.certificate_check import with_checked_files
 from ..common.safeguards import Safeguard
 from ..config.member_config import CLUSTER_TOKEN, MemberConfig
+from ..config.side_files import PEERS, VOTER, StoredPeers
 from ..connections.listeners import Listeners, with_auto_certificates
-from ..directory.side_files import PEERS, VOTER, StoredPeers
 from ..replica.replica import Replica
 from ..startup.migrate import finish_import, import_etcd
 from ..startup.recovery import BootstrapResult, RecoveredState, recover

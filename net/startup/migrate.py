@@ -32,7 +32,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 
-from ..directory.data_directory import DataDirectory
+from ..config.data_directory import DataDirectory
 from ..statemachine.admin.backup_rows import machine_rows_of
 from ..storage.wal import Storage
 from ..world import World

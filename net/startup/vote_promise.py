@@ -12,8 +12,8 @@ from functools import partial
 from tercet.core import raft
 from tercet.core.raft import leader_lease
 
-from ..directory.data_directory import DataDirectory
-from ..directory.side_files import VOTE_PROMISE
+from ..config.data_directory import DataDirectory
+from ..config.side_files import VOTE_PROMISE
 from ..replica.replica import Replica
 from ..world import World
 

@@ -23,7 +23,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import AppendReply, Effects, Message, Persisted, ReadIndex, VoteReply, VoteRequest
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, PeerProtocolError
-from tercet.net.directory.side_files import START_COUNT
+from tercet.net.config.side_files import START_COUNT
 
 from ..cluster import SimMember
 from ..common.objects import Component, ObjectId

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.repair import VOTERS_MIN
-from tercet.net.directory.side_files import VOTER
+from tercet.net.config.side_files import VOTER
 from tercet.net.startup.recovery import SKIPPED_DAMAGE
 
 from ..cluster import Cluster

@@ -19,9 +19,9 @@ from tercet.core.data_paths import DataPaths
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.common.cluster_health import DAMAGED, Health, State, assess
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
-from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.membership.survivors import open_survivors
 from tercet.net.real.client_world import client_world
 

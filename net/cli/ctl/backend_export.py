@@ -20,7 +20,7 @@ from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
-from tercet.net.directory.data_directory import PLACEHOLDER
+from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage.verification import verify_backend

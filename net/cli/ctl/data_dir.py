@@ -36,7 +36,7 @@ _ETCD_3_5: Final = (3, 5)
 def check_data_format(data_dir: str, wal_dir: str = "") -> None:
     """Raise ``UnsupportedFormat`` unless this build can read the directory, or ``Failure`` if unreadable."""
 
-    from tercet.net.directory.data_directory import DataDirectory
+    from tercet.net.config.data_directory import DataDirectory
 
     from .connect import world
 

@@ -24,7 +24,7 @@ from tercet.core.errors import TercetError
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET
 from tercet.core.raft.types import Entry, EntryKind, HardState
 from tercet.core.wal import Identity, recover
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.real.backend import RealBackend, map_bytes
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage.verification import verify_backend

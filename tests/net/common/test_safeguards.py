@@ -9,7 +9,7 @@ import pytest
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.common.safeguards import VARIABLE, Safeguard
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.directory.data_directory import DataDirectory
 from tercet.net.member import run_member
 from tercet.net.membership.bootstrap import BootstrapError, plan_first_start
 from tercet.net.startup.recovery import recover

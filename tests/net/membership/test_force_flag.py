@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.server.http.health import HealthChecks
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World

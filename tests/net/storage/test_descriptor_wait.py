@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.world import Disk
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.disk_port import DiskPort

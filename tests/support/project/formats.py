@@ -45,7 +45,8 @@ class Part(NamedTuple):
 PARTS = {
     "files": Part(
         "data",
-        """core/data_paths core/wal/ net/background/compactor net/directory/ net/real/backend
+        """core/data_paths core/wal/ net/background/compactor net/config/data_directory
+        net/config/side_files net/real/backend
         net/config/member_config net/startup/ net/storage/committer net/storage/wal
         net/statemachine/calls/crash_guard net/proxies/v2/endpoints net/real/user_code""",
     ),

@@ -16,7 +16,7 @@ from tercet.net.cli.ctl.connect import world
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.common.safeguards import VARIABLE
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 
 #: Opens a backend like a member, prints "open", and holds it until stdin closes.
 HOLDER = """

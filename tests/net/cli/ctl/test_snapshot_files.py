@@ -15,7 +15,7 @@ from tercet.core.mvcc.incremental import finish
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
-from tercet.net.directory.data_directory import PLACEHOLDER
+from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.disk import RealFile
 from tercet.net.real.part_file import PartFile, PartFileError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tercet.core.start import FinishImport, ImportEtcd, Refuse, Settings, decide_start
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.startup.migrate import finish_import, import_etcd
 from tercet.net.world import World
 

@@ -10,9 +10,9 @@ from tercet.core.errors import Corruption
 from tercet.core.incarnation import NO_INCARNATION
 from tercet.core.repair import StoredVoter
 from tercet.core.stored_identity import StoredIdentity
-from tercet.net.directory import side_files
-from tercet.net.directory.data_directory import DataDirectory
-from tercet.net.directory.side_files import SideFile, StoredFormat, StoredPeers
+from tercet.net.config import side_files
+from tercet.net.config.data_directory import DataDirectory
+from tercet.net.config.side_files import SideFile, StoredFormat, StoredPeers
 
 from tests.support.paths import ROOT
 from tests.support.project.sources import PACKAGES, python_files

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tercet.core.data_format import DATA_FORMAT, UNRECORDED_BUILD, UnsupportedFormat
-from tercet.net.directory.data_directory import DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.world import World
 
 from tests.support.simulated_host import run_in_world
