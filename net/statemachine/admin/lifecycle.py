@@ -36,6 +36,7 @@ from ..jobs.stored import imported_table_row
 from ..rows.layout import (
     COMPLETED,
     EVENTS,
+    GENERATIONS,
     INITIAL,
     MACHINE_NAME,
     NEWEST_EVENTS,
@@ -53,7 +54,7 @@ from ..rows.layout import (
 from ..rows.table_keys import decode_key
 from ..rows.timers import TimerQueue
 from ..values.codec import encode
-from .operations import Operation, groups_of, require_schema_row, stored_operations
+from .operations import Operation, generation_of, groups_of, require_schema_row, stored_operations
 
 #: The rows that one entry imports, moves or deletes.
 ROWS_MAX: Final = 1000
@@ -450,6 +451,7 @@ class Lifecycle:
         self._rows.write(SCHEMAS, name.encode(), value=None)
         # The digest of the state machine's initial rows describes a state that is going away.
         self._rows.write(INITIAL, name.encode(), value=None)
+        self._rows.write(GENERATIONS, name.encode(), _encode(generation_of(self._rows, name) + 1))
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 

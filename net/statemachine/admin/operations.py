@@ -15,7 +15,7 @@ from tercet.core.group import Group
 from tercet.core.machine_rows import decode_writes
 from tercet.core.rpc_errors import RpcRejected, Status
 
-from ..rows.layout import OPERATIONS, SCHEMAS
+from ..rows.layout import GENERATIONS, OPERATIONS, SCHEMAS
 
 #: Occurs in every entry that starts or ends an operation.
 OPERATIONS_MARK: Final = OPERATIONS.encode()
@@ -81,6 +81,13 @@ def unavailability_error(groups: Mapping[str, Group], machine: str) -> RpcReject
     if data is None:
         return None
     return _decode(data).rejection(machine)
+
+
+def generation_of(groups: Mapping[str, Group], machine: str) -> int:
+    """Return a number from 1 that rises with each operation on a name, which may reuse event numbers."""
+    rows = groups.get(GENERATIONS)
+    row = rows.get(machine.encode()) if rows else None
+    return 1 if row is None else msgspec.msgpack.decode(row, type=int)
 
 
 def require_schema_row(groups: Mapping[str, Group], machine: str) -> bytes:

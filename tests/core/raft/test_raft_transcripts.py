@@ -15,8 +15,8 @@ import pytest
 from tercet.core.raft import RULES
 from tercet.sim.model.transcript import Transcript
 
-_HERE = Path(__file__).parent
-_FILES = sorted((_HERE / "transcripts").glob("raft_*.txt"))
+_CORE = Path(__file__).parents[1]
+_FILES = sorted((_CORE / "transcripts").glob("raft_*.txt"))
 
 #: etcd scenario -> the transcripts that cover it. Empty if the feature does not exist here.
 ETCD_SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
@@ -101,7 +101,7 @@ def test_every_etcd_scenario_maps_to_existing_transcripts() -> None:
 
 
 def test_readme_documents_every_command_in_use() -> None:
-    key = (_HERE / "transcripts" / "README.md").read_text()
+    key = (_CORE / "transcripts" / "README.md").read_text()
     blocks = [block for path in _FILES for block in path.read_text().split("\n\n")]
     heads = [block.partition("\n----\n")[0] for block in blocks]
     lines = [line.removeprefix("quietly ") for head in heads for line in head.splitlines()]

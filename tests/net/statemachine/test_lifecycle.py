@@ -286,6 +286,28 @@ def test_target_with_only_a_subscription_is_overwritten_and_timers_keep_their_wa
     with_cluster(test, options=options(Votes, Ballots))
 
 
+@pytest.mark.parametrize("is_import", [True, False])
+def test_subscriber_from_before_an_import_or_a_deletion_skips_no_event_silently(is_import: bool) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Votes.counts)
+            first, rows = await export(db, "votes")
+            async with db.subscribe(Votes, Added) as used, db.subscribe(Votes, Added) as unused:
+                await db.call(Votes.add, 1)
+                assert await anext(used) == (1, Added(1))
+                if is_import:
+                    await send_rows(db, importing(first, "votes", replace=True), rows)
+                else:
+                    await run(db, delete("votes"))
+                await db.call(Votes.add, 2)
+                await db.call(Votes.add, 3)
+                with pytest.raises(tercet.EventsLost, match="imported or deleted"):
+                    await anext(used)
+                assert await anext(unused) == (1, Added(2))
+
+    with_cluster(test, options=options(Votes))
+
+
 def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_its_numbers() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
