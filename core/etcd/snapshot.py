@@ -205,7 +205,7 @@ class SnapshotStatus(NamedTuple):
     """The result of ``snapshot status``."""
 
     hash: int  # CRC-32C over everything
-    revision: int  # the latest; 0 if there are no keys
+    revision: int  # the latest; 0 for a new store
     total_key: int  # the keys that exist at that revision
     total_size: int  # database size in bytes
     version: str  # the storage version; "" before etcd 3.6
@@ -229,6 +229,9 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
                     is_live_by_key[content.key] = not deleted
             elif (name, key) == (b"meta", b"storageVersion"):
                 storage_version = value
+    # After a restore has raised the revision, no record has it.
+    if (store_revision := snapshot_revision(read, size)) > 1:
+        revision = store_revision
     return SnapshotStatus(
         hash=checksum,
         revision=revision,

@@ -60,6 +60,7 @@ def hashkv(context: Context) -> None:
         source = Import(read, size)
         compacted = source.state().compacted
         histories, newest = _histories(Database(read, size))
+    newest = max(newest, compacted)  # after a restore has raised the revision, no record has it
     revision = context.number("rev") or newest
     if revision > newest:
         raise Failure(ERROR, "mvcc: required revision is a future revision")

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import errno
+import json
 from pathlib import Path
 
 import pytest
 
+from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.command import Command, encode_command
 from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.schema import encode_state
 from tercet.core.etcd.snapshot import Export
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import finish
+from tercet.core.raft.types import Entry
+from tercet.core.wire.proto.internal_pb2 import RaiseRevision
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
@@ -87,6 +92,23 @@ def test_restore_on_a_full_disk_leaves_nothing_and_can_be_repeated(
         assert run_program(ETCDCTL, words, {}) == 1
     assert sorted(path.name for path in here.rglob("*")) == ["a.db", "folder", "junk"]
     assert run_program(ETCDCTL, words, {}) == 0
+
+
+@pytest.mark.parametrize("command", ["snapshot status", "hashkv"])
+def test_revision_of_a_snapshot_is_the_raised_one_before_any_write(
+    here: Path, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    raised = 1_800_000_000_000_000
+    machine = Machine()
+    machine.apply_version.adopt(RAISED_REVISION, "the test")
+    payload = RaiseRevision(revision=raised).SerializeToString()
+    machine.apply(Entry(1, 1, encode_command(Command.RAISE_REVISION, 0, 0, payload)))
+    export = Export(encode_state(state_of(machine), tuple))
+    finish(export.measure())
+    (here / "a.db").write_bytes(b"".join(export.chunks(4096)))
+    assert run_program(ETCDUTL, [*command.split(), "a.db", "-w", "json"], {}) == 0
+    output = json.loads(capsys.readouterr().out)
+    assert output["hashRevision" if command == "hashkv" else "revision"] == raised
 
 
 def test_part_file_does_not_replace_directory(here: Path) -> None:
