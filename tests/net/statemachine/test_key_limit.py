@@ -94,12 +94,23 @@ def test_keys_beyond_a_lowered_quota_last_their_day_and_then_drain_in_steps() ->
 def test_without_a_quota_no_key_is_rejected_but_old_ones_are_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idempotency, "_KEYS_KEPT_WITHOUT_QUOTA", 2)
+    monkeypatch.setattr(idempotency, "_KEYS_BEFORE_REPLACING", 2)
     harness = till_with_keys("abc", inf)
     assert [charge(harness, key) for key in "abcd"] == [1, 2, 3, 4]
     harness.time += RETENTION_SECONDS
     assert charge(harness, "e") == 5
     assert key_count(harness) == 3
+
+
+def test_day_old_keys_do_not_pile_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency, "_KEYS_BEFORE_REPLACING", 2)
+    harness = till_with_keys("", 5 * QUOTA_BYTES_PER_KEY)
+    assert [charge(harness, key) for key in "abcdea"] == [1, 2, 3, 4, 5, 1]
+    assert charge(harness, "f") == TOO_MANY_KEYS
+    for key, count in zip("fghij", (4, 3, 2, 2, 2), strict=True):
+        harness.time += RETENTION_SECONDS
+        assert isinstance(charge(harness, key), int)
+        assert key_count(harness) == count
 
 
 def test_import_accepts_any_count() -> None:
