@@ -20,10 +20,11 @@ from ..classes.definition import Function
 from ..errors import Failure
 from ..evolution.enums import corresponding_shapes, enum_problem
 from ..evolution.schema import Schema, event_label, last_version
-from ..values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description, read_description
+from ..values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description
 from ..values.filled_attributes import lacked_attributes
 from ..values.shape import Shape
 from .attributes import BY_NAME, OtherCaller
+from .compact_types import read_either_form
 from .requests import Calls
 
 TYPES_NEEDED: Final = Failure(
@@ -42,14 +43,14 @@ def compare_caller(function: Function, calls: Calls) -> OtherCaller | Failure | 
     if not calls.types:
         return TYPES_NEEDED
     if len(calls.types) > DESCRIPTION_BYTES_MAX:
-        return _too_large(calls.types)
+        return _too_large(calls.types, DESCRIPTION_BYTES_MAX)
     return _compare(function.types, f"{calls.machine}.{function.name}", calls.types)
 
 
 @lru_cache(128)
 def _compare(types: CallTypes, method: str, encoded: bytes) -> OtherCaller | Failure:
     try:
-        caller = read_description(encoded)
+        caller = read_either_form(encoded)
     except ValueError as problem:
         return _invalid_description(problem)
     active = types.description
@@ -81,15 +82,17 @@ def subscriber_failure(schema_row: bytes, machine: str, version: int, encoded: b
         schema_row: The active schema.
         version, encoded: The ``version`` and the ``types`` of an ``EventsRequest``.
     """
-    if len(encoded) > DESCRIPTION_BYTES_MAX:
-        return _too_large(encoded)
+    # The schema lists the enums of the active class, so however large they are, an equal class fits.
+    bytes_max = DESCRIPTION_BYTES_MAX + len(schema_row)
+    if len(encoded) > bytes_max:
+        return _too_large(encoded, bytes_max)
     return _compare_events(schema_row, machine, version, encoded)
 
 
 @lru_cache(128)
 def _compare_events(schema_row: bytes, machine: str, version: int, encoded: bytes) -> Failure | None:
     try:
-        subscriber = read_description(encoded)
+        subscriber = read_either_form(encoded)
     except ValueError as problem:
         return _invalid_description(problem)
     active = msgspec.msgpack.decode(schema_row, type=Schema)
@@ -112,9 +115,9 @@ def _renumbered(action: str, problem: str) -> Failure:
     return Failure(Status.INVALID_ARGUMENT, f"{text}: {problem[:1000]}")
 
 
-def _too_large(encoded: bytes) -> Failure:
+def _too_large(encoded: bytes, bytes_max: int) -> Failure:
     """Reject a description before a cache keeps it."""
-    return _invalid_description(f"it has {len(encoded):,} bytes, more than {DESCRIPTION_BYTES_MAX:,}")
+    return _invalid_description(f"it has {len(encoded):,} bytes, more than {bytes_max:,}")
 
 
 def _invalid_description(problem: object) -> Failure:

@@ -16,6 +16,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.server.services.state_machines import _groups_of
 from tercet.net.statemachine.calls import caller_types
 from tercet.net.statemachine.calls.caller_types import TYPES_NEEDED, subscriber_failure
+from tercet.net.statemachine.calls.compact_types import PREFIX
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
 from tercet.net.statemachine.values.call_types import ANY, DESCRIPTION_BYTES_MAX, Description
 from tercet.net.statemachine.values.shape import UNION, Shape
@@ -60,7 +61,15 @@ def nested(levels: int) -> Shape:
     return shape
 
 
+def compact(shape: Shape) -> bytes:
+    return PREFIX + msgspec.msgpack.encode(({"0": {"NEW": "1"}}, described(shape)))
+
+
 INVALID = {
+    "compact and truncated": compact(ANY)[:-1],
+    "compact and deep": compact(nested(160)),
+    "unlisted enum": compact(Shape("enum", members={"": "1"})),
+    "enum without a reference": compact(Shape("enum", members={"NEW": "1"})),
     "truncated": described(ANY)[:-1],
     "large": described(Shape("x" * DESCRIPTION_BYTES_MAX)),
     "deep": described(nested(160)),

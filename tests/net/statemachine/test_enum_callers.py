@@ -206,3 +206,38 @@ def test_rejection_outlasts_a_new_version_without_a_conversion() -> None:
     assert subscriber_problem(harness, shop(INSERTED))
     assert not subscriber_problem(harness, shop(OLD))
     assert REMEDY in typed_call(harness, shop(INSERTED).set_state, 1, INSERTED.PAID).message
+
+
+def survey(languages: list[str], attributes: str) -> tuple[Any, Any]:
+    """Return a state machine and its event, each of whose ``attributes`` is an enum of ``languages``."""
+    language = enum(" ".join(languages), IntEnum)
+    answer = make_dataclass("Answer", [(name, language) for name in attributes])
+
+    def send(self: Any, value: Any) -> None:
+        self.emit(value)
+
+    send.__annotations__["value"] = answer
+    event = answer(*[language(1)] * len(attributes))
+    return release({}, events=(answer,), send=tercet.command(send)), event
+
+
+@pytest.mark.parametrize(("count", "attributes"), [(3000, "abcd"), (8000, "a")])
+def test_large_enums_are_compared(count: int, attributes: str) -> None:
+    languages = [f"LANGUAGE_{number}" for number in range(count)]
+    active, event = survey(languages, attributes)
+    appended, appended_event = survey([*languages, "NEW"], attributes)
+    inserted, inserted_event = survey(["NEW", *languages], attributes)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await db.call(active.send, event)
+            assert await anext(db.subscribe(active, *active.events, since=0)) == (1, event)
+            assert await anext(db.subscribe(appended, *appended.events, since=0)) == (1, appended_event)
+            with pytest.raises(tercet.Rejected, match="write LANGUAGE_0 = 1"):
+                await anext(db.subscribe(inserted, *inserted.events, since=0))
+            if len(attributes) > 1:  # a call has a fixed limit, which one larger enum exceeds
+                await db.call(appended.send, appended_event)
+                with pytest.raises(tercet.Rejected, match="write LANGUAGE_0 = 1"):
+                    await db.call(inserted.send, inserted_event)
+
+    tercet.SimulatedWorld(1, members=1, machines=[active]).run(test)
