@@ -33,7 +33,7 @@ class MembershipChecker:
     def on_start(self, member: SimMember) -> None:
         """Check the ID and the cluster with which a node is about to take part in Raft."""
         previous = self._starts.get(member.member_id)
-        if previous is not None and previous.replica is not None and member.start_count == 1:
+        if previous is not None and previous.replica is not None and _was_empty(member):
             self._fail("an empty node has a new ID", member.name, "it has got its old vote back")
         is_new_cluster = all(start.cluster_id != member.cluster_id for start in self._starts.values())
         if is_new_cluster and not member.state.log.base_index:  # a restored log has a base
@@ -87,3 +87,14 @@ class MembershipChecker:
     def _fail(self, rule: str, host: str, detail: str) -> None:
         objects = (ObjectId.component(Component.MEMBERSHIP),)
         self._report(Violation(Checker.DRIVER, rule, detail, host, self._cluster.sim.now, objects=objects))
+
+
+def _was_empty(member: SimMember) -> bool:
+    """Return whether this is the first start on a member's data, and that is not a backup restored alone.
+
+    A restore derives the member ID from the address and the token, so it may repeat one. The old vote does
+    not return with it: the node is the only voter, and starts an incarnation of its own.
+    """
+    state = member.state
+    is_restored_alone = state.log.base_index > 0 and state.configuration.voters == (member.member_id,)
+    return member.start_count == 1 and not (is_restored_alone and not member.incarnation_id)

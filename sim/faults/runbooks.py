@@ -551,16 +551,22 @@ class _Procedure:
 
         for name in cluster.names:
             self._inject("kill", name)
-        for attempt in ("first", "second"):  # a fixed increase would repeat the tokens of the first
-            await self._restore_node(restored, backups[0], cluster_token=attempt)
+        incarnation_ids = []
+        for _ in range(2):  # a fixed increase would repeat the tokens of the first restore
+            await self._restore_node(restored, backups[0])
             await self._check_tokens("tokens rise across a restore", restored)
             await self._issue_tokens([restored])
+            incarnation_ids.append(self._machine_of(restored).incarnation.id)
+        first, second = incarnation_ids
+        if first and first == second:  # their cluster ID and member ID are equal too
+            detail = f"both restores have the incarnation {first:x}"
+            await self._fail_promise("each restore has a new incarnation", detail, restored, _MEMBERSHIP)
 
-    async def _restore_node(self, name: str, backup: bytes, cluster_token: str) -> None:
+    async def _restore_node(self, name: str, backup: bytes) -> None:
         """Make a backup a node's only data, and wait until it serves. Its first start may lose power."""
         self._cluster.wipe(name)
-        # A new cluster token gives a new member ID, as the checkers require after a lost disk.
-        command = partial(self._restore_command, [name], backup, 0, cluster_token=cluster_token)
+        token = RestoreOptions().initial_cluster_token  # as documented, so that the cluster keeps its ID
+        command = partial(self._restore_command, [name], backup, 0, cluster_token=token)
         await self._sim.start(name, command).done.wait()
         with self._injecting("crash-at-disk", name, amount=self._rng.randint(1, 60)):
             self._cluster.start_one(name)

@@ -3,18 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from tercet.core import lifecycle
-from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.membership.auto_promote import AutoPromoter
 from tercet.net.membership.starting import Starter
 from tercet.net.replica.incarnation_guard import IncarnationGuard
 from tercet.net.startup import revision_raise
+from tercet.sim.checkers.membership import MembershipChecker
+from tercet.sim.cluster import SimMember
+
+
+def run(runbook: str, seed: int) -> RunResult:
+    plan = Plan(
+        seed=seed,
+        seconds=0.5,
+        clients=1,
+        workloads=("register",),
+        has_peers=True,
+        runbook=runbook,
+        fail_fast=True,
+    )
+    return run_plan(plan)[0]
 
 
 def found_with_empty_majority(original: Any, own: Any, reports: Any) -> Any:
@@ -54,6 +70,7 @@ BUGS = [
     ("lost-members-return", "tokens rise across a recovery", Starter, "_needs_raise", lambda *_: False),
     ("lost-disks", "tokens rise across a restore", Starter, "_needs_raise", lambda *_: False),
     ("lost-disks", "tokens rise across a restore", revision_raise, "target_at", lambda *_: 10**9),
+    ("lost-disks", "each restore has a new incarnation", revision_raise, "new_incarnation_id", lambda *_: 7),
 ]
 
 
@@ -66,14 +83,37 @@ def test_runbook_finds_a_planted_bug(
     monkeypatch.setattr(owner, name, lambda *arguments: bug(original, *arguments))
     if bug is take_all_for_absent:  # the leader checks the absence again after it has confirmed its quorum
         monkeypatch.setattr(lifecycle, "ABSENT_TIMEOUTS", 0)
-    plan = Plan(
-        seed=1,
-        seconds=0.5,
-        clients=1,
-        workloads=("register",),
-        has_peers=True,
-        runbook=runbook,
-        fail_fast=True,
-    )
-    outcomes = (run_plan(replace(plan, seed=seed))[0] for seed in range(1, 5))
+    outcomes = (run(runbook, seed) for seed in range(1, 5))
     assert rule in (violation.property for outcome in outcomes for violation in outcome.violations)
+
+
+@pytest.mark.costly
+def test_node_may_be_restored_twice_with_the_same_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    starts: list[SimMember] = []
+    on_start = MembershipChecker.on_start
+
+    def record(checker: MembershipChecker, member: SimMember) -> None:
+        starts.append(member)
+        on_start(checker, member)
+
+    monkeypatch.setattr(MembershipChecker, "on_start", record)
+    outcome = run("lost-disks", 1)
+    assert outcome.verdict == "valid", outcome.reason
+    first, second = (start for start in starts if start.start_count == 1 and start.state.log.base_index)
+    assert first.member_id == second.member_id
+    assert first.cluster_id == second.cluster_id == starts[0].cluster_id
+
+
+@pytest.mark.costly
+def test_joining_node_with_an_old_id_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    ids: dict[str, int] = {}
+    on_start = MembershipChecker.on_start
+
+    def show_first_id(checker: MembershipChecker, member: SimMember) -> None:
+        shown = copy(member)
+        shown.member_id = ids.setdefault(member.name, member.member_id)
+        on_start(checker, member if shown.member_id == member.member_id else shown)
+
+    monkeypatch.setattr(MembershipChecker, "on_start", show_first_id)
+    violations = run("lost-members-return", 1).violations
+    assert "an empty node has a new ID" in (violation.property for violation in violations)
