@@ -14,7 +14,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     replica
     connections
     config
-    directory  tls
+    tls
     statemachine  telemetry
     world
     common
