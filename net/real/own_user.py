@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import closing, suppress
 from typing import Final
 
+from ..common.portable import credentials
 from ..world import Listener, Probe
 from .world import RealConnection, RealListener
 
@@ -52,7 +52,8 @@ class _OwnUserListener:
             except OSError as error:
                 self._probe.log("warn", "rejected a connection whose user is unknown", error=str(error))
                 user = None
-            if user in (0, os.geteuid()):
+            own_user, _, _ = credentials()
+            if user in (0, own_user):
                 return connection
             with closing(connection):
                 # Without a user, the other end is usually closed already, as after a check of the port.

@@ -229,7 +229,7 @@ def test_mismatch_is_named_on_both_sides(mismatch: str, network: Network) -> Non
         # The tool trusts the member, so it learns of the rejection only after its handshake.
         "wrong-first": (SECRET, f"{OTHER_SECRET},{SECRET}", "than the first one here", "another secret"),
         "missing": (SECRET, None, "it may require a secret", "it has no secret, but this member has one"),
-        "unexpected": (None, SECRET, "no secret: give both", "a secret, but this member has none"),
+        "unexpected": (None, SECRET, "but this side has one", "a secret, but this member has none"),
     }[mismatch]
     # A node of its own, because a member logs the same reason only once in 30 s.
     host = network.add_host(mismatch)
