@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 
-from tercet.core.data_paths import DataPaths
-
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write
@@ -20,6 +18,8 @@ def version(context: Context) -> None:
 
 def migrate(context: Context) -> None:
     """Run ``migrate``. It always fails, because Tercet data directories have no etcd v2 store file."""
+    from tercet.core.data_paths import DataPaths  # deferred, so that ``version`` starts quickly
+
     if not context.text("transformer"):
         write("using default transformer\n")
     directory = DataPaths(context.text("data-dir")).snap
