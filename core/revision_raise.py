@@ -7,7 +7,7 @@ one file. The earlier revisions are compacted, which makes etcd's clients read t
 The only member writes the entries to its WAL before it takes part in Raft (``net.startup.revision_raise``).
 They then precede every request, and the ``StartupGate`` waits for them.
 
-Invariant: the log alone says whether the raise is due. After a crash, the log has a prefix of these entries,
+Invariant: the log determines whether the raise is due. After a crash, the log has a prefix of these entries,
 and the raise is the last of them. So it happens once, and never in an incarnation that has served.
 """
 

@@ -7,7 +7,7 @@ directory of another format, or with a damaged ``identity`` (``net.config.side_f
 Invariants:
 
 - Excluded data never votes.
-- A member never founds a cluster, joins one or restarts beside data that it has not used, such as a restore.
+- A member never founds a cluster, joins one or restarts while it has unused data, such as a restore.
 - A refusal changes no data.
 - A *request* to found a cluster (``DataPaths.request``) counts once. A node that cannot use it deletes it.
 """
@@ -35,7 +35,7 @@ _RESTORE: Final = "restore it into a new directory, with 'tercetutl snapshot res
 
 
 class EtcdFiles(Struct, frozen=True, kw_only=True):
-    """What is beside a database in etcd's format. A restore also writes that format."""
+    """The WAL files of a database in etcd's format. A restore also writes that format."""
 
     has_log: bool = False  # etcd's segments are in the WAL directory
     has_imported_log: bool = False  # some are in ``imported_wal``
@@ -60,7 +60,7 @@ class Stored(Struct, frozen=True, kw_only=True):
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """What a start depends on besides the data. The defaults are those of a member with etcd's flags."""
+    """The settings that affect a start. The defaults are those of a member with etcd's flags."""
 
     url: str  # the advertised peer URL
     has_peers: bool = False
@@ -299,7 +299,7 @@ def _decide_new(stored: Stored, settings: Settings) -> Refuse | IgnoreForceFlag 
 
 
 def _refuse_other_token(stored: Stored, settings: Settings) -> Refuse | None:
-    """Refuse etcd's flags for a new cluster if they name another token than those of the first start."""
+    """Reject etcd's flags for a new cluster if they name another token than those of the first start."""
     first_token = stored.identity.token
     asks_for_new_cluster = settings.is_new and settings.token and not settings.has_peers
     if asks_for_new_cluster and settings.cluster_token and first_token not in (None, settings.token):

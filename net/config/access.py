@@ -27,12 +27,12 @@ from .member_config import MemberConfig
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "")
 
 
-class OpenToStrangers(TlsError):
+class UnauthenticatedAccess(TlsError):
     """Other hosts could control this node's cluster. The message names the choices."""
 
 
 def guard_node(config: MemberConfig, given: Collection[str]) -> MemberConfig:
-    """Return the configuration with a node's safeguards. Raises ``OpenToStrangers``.
+    """Return the configuration with a node's safeguards. Raises ``UnauthenticatedAccess``.
 
     Args:
         given: The names of the flags that were set explicitly, and therefore stay as they are.
@@ -53,7 +53,7 @@ def guard_node(config: MemberConfig, given: Collection[str]) -> MemberConfig:
     if not is_local:
         all_urls = (*open_urls, *urls, *config.peers.values())
         remote_url = next(url for url in all_urls if not _is_local(read_url(url)))
-        raise OpenToStrangers(_describe_choices(config, remote_url, open_urls))
+        raise UnauthenticatedAccess(_describe_choices(config, remote_url, open_urls))
     if "host-whitelist" not in given:
         own_hosts = (read_url(url).server_name for url in (*urls, *config.advertised_urls))
         config = replace(config, host_whitelist=tuple(dict.fromkeys((*_LOOPBACK_HOSTS, *own_hosts))))

@@ -221,7 +221,7 @@ class DataDirectory(DataPaths):
         return self._disk.exists(self.backend)
 
     def has_staged_backend(self) -> bool:
-        """Return whether an import is incomplete. Beside the placeholder, the file is a snapshot."""
+        """Return whether an import is incomplete. With the placeholder, the file is a snapshot."""
         is_importing = self.has_etcd_database() or (
             self._disk.exists(self.imported_database) and not self._disk.exists(self.etcd_database)
         )

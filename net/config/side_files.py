@@ -1,4 +1,4 @@
-"""The small files beside a member's WAL and backend: their content, and what a missing or damaged one means.
+"""The small files of a member's data directory: their content, and what a missing or damaged one means.
 
 Each is replaced atomically. They are separate from the WAL and the backend, because a start needs them before
 it opens either, or when either is damaged. The table is at the end of this module.

@@ -1,4 +1,4 @@
-"""Execute the decisions of ``core.start``, which says what happens at a member's start and at its exit.
+"""Execute the decisions of ``core.start``, which cover the start and the exit of a member.
 
 Nothing is bound or written before a decision that needs it. A new member with etcd's flags binds its ports
 only after it has queried its peers, because members that waited for each other's responses would deadlock.

@@ -1,4 +1,4 @@
-"""A listener that admits only this process's user and root. The kernel says who is at the other end."""
+"""A listener that admits only this process's user and root. The kernel reports the client's user."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ stale, and a recovery that follows etcd's guides would silently restore the old 
 The migration is crash-safe, and a rejected one changes nothing. etcd's files are only moved, and only after
 they have been read and a complete backend is staged. While that is there, the next start repeats the
 migration, wherever etcd's segments are. The new WAL is created next, and etcd's database is renamed. The
-backend is renamed last, so it is never beside a database that it has come from.
+backend is renamed last, so it never coexists with its source database.
 """
 
 from __future__ import annotations

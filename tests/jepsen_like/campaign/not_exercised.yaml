@@ -26,7 +26,7 @@ Not exercised yet; members in a campaign start from a list of peers: >
   --discovery-insecure-skip-tls-verify --discovery-insecure-transport --discovery-key --discovery-password
   --discovery-proxy --discovery-srv --discovery-srv-name --discovery-token --discovery-user
 
-A simulated network has no strangers: --trusted-network
+A simulated network is trusted: --trusted-network
 
 Not exercised yet; a campaign has no TLS: >
   --auto-tls --cert-file --cipher-suites --client-cert-allowed-cn --client-cert-allowed-hostname

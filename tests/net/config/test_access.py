@@ -1,4 +1,4 @@
-"""Whom a node admits by default: no other host, no other user and no web page."""
+"""Default access to a node: other hosts, other users and web pages are rejected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import trio
 import tercet
 from tercet.net.cli.process import run_command_line
 from tercet.net.common import portable
-from tercet.net.config.access import OpenToStrangers, guard_node
+from tercet.net.config.access import UnauthenticatedAccess, guard_node
 from tercet.net.config.command_line import parse
 from tercet.net.tls import commands
 
@@ -61,7 +61,7 @@ def guarded(flags, environment=None):
     ],
 )
 def test_node_beyond_loopback_needs_a_credential_or_a_trusted_network(flags):
-    with pytest.raises(OpenToStrangers, match=r"(?s)TERCET_SECRET.*--tls-dir.*--trusted-network"):
+    with pytest.raises(UnauthenticatedAccess, match=r"(?s)TERCET_SECRET.*--tls-dir.*--trusted-network"):
         guarded(flags)
     assert not guarded(f"{flags} --trusted-network").serves_only_own_user
 

@@ -28,7 +28,7 @@ TTL = 5
 #: The prefixes that each user may read and write.
 PREFIXES = {
     "worker": [b"machine/queue/jobs.", b"app/"],
-    "stranger": [b"app/", b"machine/other/jobs.", b"machine/queue/change"],
+    "other": [b"app/", b"machine/other/jobs.", b"machine/queue/change"],
 }
 
 
@@ -40,7 +40,7 @@ class Other(Queue, name="other"):
 class Users:
     root: tercet.Client
     worker: tercet.Client
-    stranger: tercet.Client
+    other: tercet.Client
 
 
 @pytest.fixture(autouse=True)
@@ -65,7 +65,7 @@ def with_users(test: Callable[[Users], Awaitable[None]]) -> None:
         async with AsyncExitStack() as stack:
             clients = [
                 await stack.enter_async_context(env.connect(user=user, password=password))
-                for user, password in (LOGIN, ("worker", "p"), ("stranger", "p"))
+                for user, password in (LOGIN, ("worker", "p"), ("other", "p"))
             ]
             await test(Users(*clients))
 
@@ -113,14 +113,14 @@ async def attach_in_transaction(db: tercet.Client, lease_id: int) -> None:
 
 
 @pytest.mark.parametrize("use", [revoke, renew, attach, attach_in_transaction])
-def test_stranger_can_use_a_plain_lease_but_not_that_of_a_worker(
+def test_other_user_can_use_a_plain_lease_but_not_that_of_a_worker(
     use: Callable[[tercet.Client, int], Awaitable[None]],
 ) -> None:
     async def test(users: Users) -> None:
         async with running_job(users) as held:
             with pytest.raises(tercet.Rejected, match="permission denied"):
-                await use(users.stranger, held.lease.id)
-            await use(users.stranger, (await users.worker._client.lease_grant(TTL)).id)
+                await use(users.other, held.lease.id)
+            await use(users.other, (await users.worker._client.lease_grant(TTL)).id)
 
     with_users(test)
 
@@ -135,24 +135,24 @@ def test_worker_can_use_its_own_lease(use: Callable[[tercet.Client, int], Awaita
     with_users(test)
 
 
-def test_stranger_cannot_join_another_table_with_the_lease_of_a_worker() -> None:
+def test_other_user_cannot_join_another_table_with_the_lease_of_a_worker() -> None:
     async def test(users: Users) -> None:
         async with running_job(users) as held:
             await join(users.worker, Queue, held.lease.id)  # as a retry would
             with pytest.raises(tercet.Rejected, match="needs a lease of its own"):
-                await join(users.stranger, Other, held.lease.id)
+                await join(users.other, Other, held.lease.id)
 
     with_users(test)
 
 
 @pytest.mark.parametrize("spoil", [revoke, attach])
-def test_worker_gets_no_job_with_a_lease_that_a_stranger_has_used(
+def test_worker_gets_no_job_with_a_lease_that_another_user_has_used(
     spoil: Callable[[tercet.Client, int], Awaitable[None]],
 ) -> None:
     async def test(users: Users) -> None:
         await users.root.call(Queue.add, [1])
         lease = await users.worker._client.lease_grant(TTL)
-        await spoil(users.stranger, lease.id)
+        await spoil(users.other, lease.id)
         with pytest.raises(tercet.Rejected, match="needs a lease of its own"):
             await join(users.worker, Queue, lease.id)
         assert (await users.root.call(Queue.status, 1)).attempts == 0
@@ -165,7 +165,7 @@ async def join_other(db: tercet.Client, lease_id: int) -> None:
 
 
 @pytest.mark.parametrize("spoil", [revoke, attach, join_other])
-def test_only_one_of_a_join_and_a_strangers_concurrent_request_succeeds(
+def test_only_one_of_a_join_and_another_users_concurrent_request_succeeds(
     spoil: Callable[[tercet.Client, int], Awaitable[None]],
 ) -> None:
     async def request(send: Callable[[], Awaitable[None]], delay: float, successes: list[float]) -> None:
@@ -181,7 +181,7 @@ def test_only_one_of_a_join_and_a_strangers_concurrent_request_succeeds(
         successes: list[float] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request, lambda: join(users.worker, Queue, lease.id), 0.01, successes)
-            nursery.start_soon(request, lambda: spoil(users.stranger, lease.id), delay, successes)
+            nursery.start_soon(request, lambda: spoil(users.other, lease.id), delay, successes)
         assert len(successes) == 1
 
     async def test(users: Users) -> None:
@@ -245,7 +245,7 @@ async def send_joins(db: tercet.Client, *groups: list[str]) -> CallManyResponse:
 def test_each_spelling_of_a_join_is_checked(template: str) -> None:
     async def test(users: Users) -> None:
         own, used = [(await users.worker._client.lease_grant(600)).id for _ in range(2)]
-        await attach(users.stranger, used)
+        await attach(users.other, used)
         good, bad = (template.replace("OWN", str(own)).replace("LEASE", str(lease)) for lease in (own, used))
         response = await send_joins(users.worker, [good, bad], [bad, good])
         assert [[failure.position for failure in group.failures] for group in response.groups] == [[1], [0]]
@@ -314,9 +314,9 @@ def test_command_with_an_attempt_needs_permission_to_fetch_jobs() -> None:
     async def test(users: Users) -> None:
         async with running_job(users) as held:
             with pytest.raises(tercet.Rejected, match="only a command with its held"):
-                await users.stranger.call(Queue.change, 1, "new")
+                await users.other.call(Queue.change, 1, "new")
             with pytest.raises(tercet.Rejected, match="permission denied"):
-                await users.stranger.call(Queue.change, 1, "new", held=held)
+                await users.other.call(Queue.change, 1, "new", held=held)
             await users.root.call(Queue.change, 1, "new", held=held)
 
     with_users(test)
