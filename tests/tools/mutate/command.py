@@ -15,28 +15,21 @@ import click
 import msgspec
 
 from ..programs import VENV, Arguments, make
+from .areas import AREAS
 from .coverage_map import CoverageMap, store
 from .runner import Runner
 from .source import Mutant, Source, digest
 from .verdict import Result, check_mutant
 from tests.support.paths import ROOT
 
-#: The code in which a wrong statement puts data at stake.
-SCOPE: Final = (
-    "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py"
-    " net/client/rpc/connector.py net/client/rpc/cluster_connector.py net/client/rpc/endpoints.py"
-    " net/client/rpc/client.py net/client/rpc/commands.py net/client/rpc/retry.py net/client/retry_queue.py"
-    " net/client/transaction.py net/client/rpc/lease.py net/client/lease.py"
-    " net/client/rpc/watch.py net/client/watch.py net/client/observe.py net/client/recipes"
-)
-#: Patterns of its tests.
-TESTS: Final = (
-    "tests/core/raft tests/core/wal tests/core/mvcc tests/core/lease tests/core/test_*.py tests/net/storage"
-    " tests/net/background tests/net/client/rpc tests/net/client/test_*.py tests/net/server/services"
-    " tests/net/replica tests/net/startup tests/net/client/recipes tests/net/sweeps"
-)
 _PACKAGES: Final = ("core/", "net/", "sim/", "jepsen_like/", "reports/")
 _RESULTS_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+def _expand(patterns: Iterable[str]) -> list[str]:
+    """Return the paths that match the patterns of some areas, without those inside another one."""
+    paths = {path for field in patterns for pattern in field.split() for path in ROOT.glob(pattern)}
+    return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
 
 
 def _modules_in(paths: Iterable[str]) -> list[str]:
@@ -93,12 +86,14 @@ def _report(results: Sequence[Result]) -> None:
 
 @click.command(context_settings={"show_default": True})
 @click.argument("paths", nargs=-1, type=click.Path(exists=True))
+@click.option("--area", "area_names", multiple=True, type=click.Choice(list(AREAS)), default=list(AREAS),
+              show_default="all", help="Take the code and the tests of this area. Repeatable.")  # fmt: skip
 @click.option("--diff", metavar="COMMIT", help="Only the statements that have changed since COMMIT.")
 @click.option("--survivors", type=_RESULTS_FILE, help="Only the survivors in these earlier results.")
 @click.option("--exclude", type=_RESULTS_FILE, help="Omit the mutants in these earlier results.")
 @click.option("--sample", type=click.IntRange(min=1), help="Draw this many of the mutants at random.")
 @click.option("--seed", default=1, help="The seed of the sample.")
-@click.option("--tests", multiple=True, metavar="PATH", help="Replace the default tests. Repeatable.")
+@click.option("--tests", multiple=True, metavar="PATH", help="Replace the tests of the areas. Repeatable.")
 @click.option("--cpu-seconds", type=click.FloatRange(min=1), default=12, help="For the tests of one mutant.")
 @click.option("--results", type=click.Path(dir_okay=False, path_type=Path),
               help="Append the results as JSON lines, and skip the mutants that the file has.")  # fmt: skip
@@ -106,6 +101,7 @@ def _report(results: Sequence[Result]) -> None:
               help="The directory that records which tests execute each statement.")  # fmt: skip
 def main(
     paths: Arguments,
+    area_names: Arguments,
     diff: str | None,
     survivors: Path | None,
     exclude: Path | None,
@@ -118,16 +114,17 @@ def main(
 ) -> None:
     """Change one statement at a time in PATHS, and print the changes that fail no test.
 
-    The default is Raft, the WAL, the store, leases, and the client's retries, watches and recipes.
-    With --diff, it is every changed module. For code outside that list, name the tests with --tests.
+    The default is the code of the areas. With --diff, it is every changed module. For code outside the
+    areas, name the tests with --tests.
     """
     cache.mkdir(parents=True, exist_ok=True)
-    scope = _modules_in(SCOPE.split())
+    areas = [AREAS[name] for name in area_names]
+    scope = _modules_in(_expand(area.code for area in AREAS.values()))
     if diff is None:
-        selected = _modules_in(paths) if paths else scope
+        selected = _modules_in(paths or _expand(area.code for area in areas))
     else:
         selected = [path for path in _modules_in(paths or _PACKAGES) if _changed_lines(diff, path)]
-    # The map always covers the default scope, so that a run on another of its modules can use the cache.
+    # The map always covers all areas, so that a run on another of their modules can use the cache.
     sources = {path: Source(path) for path in sorted({*scope, *selected})}
     mutants: list[Mutant] = []
     for path in selected:
@@ -164,6 +161,5 @@ def main(
                     file.write(msgspec.json.encode(result) + b"\n")
 
     if pending:
-        default_tests = [str(path) for pattern in TESTS.split() for path in sorted(ROOT.glob(pattern))]
-        Runner(run_pending).main(tests or default_tests)
+        Runner(run_pending).main(tests or _expand(area.tests for area in areas))
     _report([finished[mutant.id] for mutant in mutants])

@@ -1,0 +1,76 @@
+"""The code in which a wrong statement loses data, gives a wrong result or grants access, and its tests."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Area(NamedTuple):
+    """Each field has glob patterns of files or directories, separated by spaces."""
+
+    code: str
+    tests: str
+
+
+AREAS: Final = {
+    "store": Area(
+        "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py",
+        "tests/core/raft tests/core/wal tests/core/mvcc tests/core/lease tests/core/test_*.py"
+        " tests/net/storage tests/net/background tests/net/server/services tests/net/replica"
+        " tests/net/startup tests/net/sweeps",
+    ),
+    "client": Area(
+        "net/client/rpc/connector.py net/client/rpc/cluster_connector.py net/client/rpc/endpoints.py"
+        " net/client/rpc/client.py net/client/rpc/commands.py net/client/rpc/retry.py"
+        " net/client/retry_queue.py net/client/rpc/lease.py net/client/lease.py net/client/rpc/watch.py"
+        " net/client/watch.py net/client/observe.py net/client/recipes/*.py net/client/recipes/spread",
+        "tests/net/client/rpc tests/net/client/test_*.py tests/net/client/recipes tests/net/sweeps",
+    ),
+    "access": Area(
+        "core/auth core/lease/workers.py net/server/auth",
+        "tests/core/auth tests/core/lease tests/core/test_machine*.py tests/core/test_recorded_logs.py"
+        " tests/net/server/auth tests/net/server/test_dispatch.py"
+        " tests/net/statemachine/test_error_permissions.py",
+    ),
+    "tls": Area(
+        "net/tls net/config/access.py net/real/own_user.py",
+        "tests/net/tls tests/net/config/test_access.py tests/net/config/test_command_line.py"
+        " tests/net/background/test_certificate_check.py tests/net/server/auth"
+        " tests/net/peers/test_reverse_authentication.py tests/net/client/test_connect.py",
+    ),
+    "fencing": Area(
+        "net/client/fencing.py net/client/conflict.py net/client/transaction.py net/client/txn_builder.py"
+        " net/client/recipes/mutex.py",
+        "tests/net/client/test_*fenc*.py tests/net/client/test_transaction.py tests/net/client/test_*lock*.py"
+        " tests/net/client/test_los*.py tests/net/client/test_*options.py tests/net/client/test_recipes.py"
+        " tests/net/client/test_public_client.py tests/net/client/test_operations.py"
+        " tests/net/client/test_usage_errors.py tests/net/client/test_retry_queue*.py"
+        " tests/net/client/recipes/test_*.py tests/net/sweeps/test_recipe_sweeps.py",
+    ),
+    "jobs": Area(
+        "net/statemachine/jobs net/statemachine/evaluator/job_runner.py net/client/recipes/work",
+        "tests/net/statemachine/jobs tests/net/client/recipes/work tests/net/server/test_job_inspection.py"
+        " tests/net/server/auth/test_worker_leases.py",
+    ),
+    "repair": Area(
+        "core/repair.py net/membership/lifecycle/repair.py net/membership/lifecycle/running.py"
+        " net/storage/scrub.py",
+        "tests/core/test_repair.py tests/net/membership/lifecycle tests/net/storage/test_scrub.py"
+        " tests/net/embed/test_damage.py",
+    ),
+    "start": Area(
+        "core/start.py core/data_paths.py core/revision_raise.py net/config/data_directory.py"
+        " net/config/side_files.py net/membership/starting.py net/membership/lifecycle/start.py"
+        " net/startup/migrate.py",
+        "tests/core/test_start.py tests/core/test_revision_raise.py tests/net/config/test_directory_format.py"
+        " tests/net/config/test_side_files.py tests/net/startup tests/net/membership tests/net/test_member.py"
+        " tests/net/storage/test_data_format.py tests/net/storage/test_durable_names.py",
+    ),
+    "evolution": Area(
+        "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"
+        " net/statemachine/values/binary.py net/statemachine/values/call_types.py"
+        " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
+        " net/server/machines/rollout.py",
+        "tests/net/statemachine/test_*.py",
+    ),
+}
