@@ -23,6 +23,9 @@ FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/te
 # The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
+# The parts of `make nightly`. The GitHub workflow gives each one a job, because a job may take at most six hours.
+NIGHTLY_PARTS ?= tool-test-nightly tool-test-unpinned new-seeds tool-zoo tool-test-blocks tool-simulate-packages \
+	tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
 
 .PHONY: help install cluster fast check unit test test-extended test-packages lint-scripts coverage nightly docs dist clean
 
@@ -87,8 +90,7 @@ coverage: bytecode debian-basic
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
-	@$(MAKE) --no-print-directory -j 1 --keep-going tool-test-nightly tool-test-unpinned new-seeds tool-zoo tool-test-blocks \
-		tool-simulate-packages tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
+	@$(MAKE) --no-print-directory -j 1 --keep-going $(NIGHTLY_PARTS)
 
 docs: $(VENV)/.dev-installed $(if $(PYODIDE),$(TOOLS)/browser/.installed)
 	$(BIN)/mkdocs build

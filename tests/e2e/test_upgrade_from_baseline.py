@@ -24,6 +24,13 @@ from tests.support.e2e.shop import Shop
 from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
 from tests.support.net.statemachine import jobs
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
+from tests.support.paths import ROOT
+
+pytestmark = [
+    pytest.mark.costly,
+    pytest.mark.needs("git", ROOT / ".git"),
+    pytest.mark.xdist_group("baseline"),
+]
 
 CURRENT = Path(sys.executable)
 #: The logs are short, so a member that was down needs a snapshot. Members that differ raise an alarm.
@@ -138,8 +145,6 @@ class MixedCluster(Cluster):
             assert "alarms" not in member.http("/v3/maintenance/alarm", {"action": "GET"})
 
 
-@pytest.mark.nightly
-@pytest.mark.xdist_group("baseline")
 @pytest.mark.parametrize(
     "arguments", [("-m", "tercet", *MACHINE_FLAGS), (shop.__file__,)], ids=["standalone", "embedded"]
 )
@@ -206,8 +211,6 @@ async def finish_job_through(old: Member, new: Member, key: int) -> None:
         assert (await db.call(Queue.read))[key] == "tea"
 
 
-@pytest.mark.nightly
-@pytest.mark.xdist_group("baseline")
 def test_jobs_run_next_to_an_old_member_and_outlast_a_rollback(baseline: Path, tmp_path: Path) -> None:
     old_class = tmp_path / "old_queue.py"
     old_class.write_text(QUEUE_WITHOUT_JOBS)

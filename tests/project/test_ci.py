@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 
 import yaml
 
 from tests.support.paths import ROOT
 
+WORKFLOW = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())
+
 
 def test_workflow_runs_the_targets_of_the_script() -> None:
-    workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())
     targets = re.findall(r"^make (\S+)$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
-    assert workflow["jobs"]["make"]["strategy"]["matrix"]["target"] == targets
+    assert WORKFLOW["jobs"]["make"]["strategy"]["matrix"]["target"] == targets
+
+
+def test_workflow_schedules_each_part_of_make_nightly() -> None:
+    assert "schedule" in WORKFLOW[True]  # YAML 1.1 reads the key `on` as a boolean
+    job = WORKFLOW["jobs"]["nightly"]
+    assert job["env"] == {"TARGET": "nightly", "NIGHTLY_PARTS": "${{ matrix.part }}"}
+    command = ["make", "--silent", "--eval=parts: ; @echo $(NIGHTLY_PARTS)", "parts"]
+    parts = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    assert job["strategy"]["matrix"]["part"] == parts.split()
