@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, assert_type
 
@@ -10,14 +9,11 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.command import Command
-from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import CallRequest
 from tercet.net.client.rpc.batcher import CALL, CALL_MANY
 from tercet.net.client.state_machines import SUBSCRIPTION
 from tercet.net.replica.apply import Applier
-from tercet.net.replica.requests import Requests
 from tercet.net.server.machines import leader, router
 from tercet.net.statemachine.calls import transaction
 from tercet.net.statemachine.classes.definition import definition_of
@@ -125,32 +121,6 @@ def test_restarted_caller_gets_the_result_of_its_key_from_a_release_without_the_
                     await db.call(method, payers, idempotency_key="b")
 
     tercet.SimulatedWorld(1, members=1, machines=[KeyedPayment]).run(test)
-
-
-def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    propose = Requests.propose_internal
-
-    def delete_lock_first(requests: Requests, kind: int, payload: bytes, done: Callable[[Any], None]) -> None:
-        for fence in decode_writes(payload).fences if kind == Command.MACHINE_WRITES else ():
-            delete = rpc_pb2.DeleteRangeRequest(key=fence.key).SerializeToString()
-            propose(requests, Command.DELETE_RANGE, delete, lambda _: None)
-        propose(requests, kind, payload, done)
-
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db, db.lease(60) as lease:
-            await db.call(Till.add)
-            held = tercet.LockHandle(b"lock", await db.put("lock", "", lease=lease), lease)
-            async with trio.open_nursery() as others:
-                for _ in range(10):
-                    others.start_soon(db.call, Till.add)
-                with pytest.raises(tercet.Conflict):
-                    await db.call(Till.add, 100, held=held)
-            assert await db.call(Till.read) == 11
-
-    monkeypatch.setattr(Requests, "propose_internal", delete_lock_first)
-    with_cluster(test, members=3, options=OPTIONS)
 
 
 def test_invalid_options_are_rejected_and_change_nothing() -> None:

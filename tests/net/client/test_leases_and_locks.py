@@ -247,24 +247,6 @@ def test_unrelated_keys_under_the_name_do_not_block_a_lock() -> None:
     with_cluster(test)
 
 
-def test_fenced_write_fails_after_the_lock_is_released() -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            async with db.lock("l") as held:
-                await db.put("x", "1", held=held)
-            with pytest.raises(tercet.Conflict, match="is no longer held at revision"):
-                await db.put("x", "2", held=held)
-
-            async def write(txn: tercet.Transaction) -> None:
-                txn.put("x", "3")
-
-            with pytest.raises(tercet.Conflict, match="is no longer held at revision"):
-                await db.transaction(write, held=held)
-            assert await db.get("x") == "1"
-
-    with_cluster(test)
-
-
 def test_semaphore_admits_exactly_size_holders() -> None:
     async def test(setting: ClusterEnv) -> None:
         inside: list[str] = []

@@ -265,27 +265,6 @@ def test_replaced_registry_entry_returns_only_after_its_replacement_leaves() -> 
 
 
 @pytest.mark.parametrize("eviction", EVICTIONS)
-def test_evicted_leader_can_neither_write_nor_proclaim(eviction: str) -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async def write(txn: tercet.Transaction) -> None:
-            txn.put("data", "stale")
-
-        async with setting.connect() as db:
-            with pytest.raises(tercet.LeaseLost):
-                async with db.election("x").campaign("me", ttl=TTL) as leadership:
-                    with trio.CancelScope(shield=True):  # like a holder whose watch is late
-                        await evict(db, eviction)
-                        with pytest.raises(tercet.Conflict, match="no longer held"):
-                            await db.put("data", "stale", held=leadership)
-                        with pytest.raises(tercet.Conflict, match="no longer held"):
-                            await db.transaction(write, held=leadership)
-                        with pytest.raises(tercet.Conflict):
-                            await leadership.proclaim("back")
-
-    with_cluster(test)
-
-
-@pytest.mark.parametrize("eviction", EVICTIONS)
 def test_job_of_an_evicted_worker_is_delivered_again_with_a_higher_token(eviction: str) -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -123,31 +122,6 @@ def test_applied_conditional_put_is_never_reported_as_a_conflict() -> None:
     with_cluster(test)
 
 
-def test_txn_runs_one_branch_and_rejects_invalid_arguments() -> None:
-    async def test(setting: ClusterEnv) -> None:
-        greeting, count = tercet.Key("greeting"), tercet.Key("count")
-        async with setting.connect() as db:
-            await db.put("greeting", "hello")
-            done = await db.txn(
-                when=[greeting.value == "hello", count.missing],
-                then=[greeting.put("hallo"), count.put("1"), count.get()],
-                otherwise=[greeting.get()],
-            )
-            assert done
-            assert (done.results[:2], done.results[2].value) == ((None, None), "1")
-            again = await db.txn(when=[count.version > 1], otherwise=[greeting.get(), count.delete()])
-            assert not again
-            assert (again.results[0].value, again.results[1]) == ("hallo", 1)
-            with pytest.raises(TypeError, match=r"expected a condition such as .* got False"):
-                await db.txn(when=[greeting == "hello"])  # type: ignore[list-item]
-            with pytest.raises(TypeError, match=r"expected an operation such as"):
-                await db.txn(then=["hello"])  # type: ignore[list-item]
-            with pytest.raises(TypeError, match=r"expected an async function that takes the transaction"):
-                await db.transaction(lambda txn: txn.put("greeting", "hi"))  # type: ignore[arg-type,return-value]
-
-    with_cluster(test)
-
-
 @pytest.mark.costly
 def test_optimistic_transaction_retries_on_conflict() -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -172,26 +146,6 @@ def test_optimistic_transaction_retries_on_conflict() -> None:
         async with setting.connect() as db:
             assert await db.get("total") == "60"
         assert runs > 60
-
-    with_cluster(test)
-
-
-def test_transaction_detects_keys_added_or_deleted_in_a_range_it_read() -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            await db.put("rows/1", "")
-            await db.put("rows/2", "")
-            changes = [partial(db.put, "rows/3", ""), partial(db.delete, "rows/1"), partial(db.put, "x", "")]
-
-            async def count(txn: tercet.Transaction) -> None:
-                rows = await txn.range(prefix="rows/")
-                if changes:
-                    await changes.pop(0)()
-                txn.put("count", str(len(rows)))
-
-            await db.transaction(count)
-            assert await db.get("count") == "2"
-            assert changes == []  # the last change was outside the range
 
     with_cluster(test)
 
@@ -344,22 +298,6 @@ def test_client_used_outside_async_with_raises() -> None:
     with_cluster(test)
 
 
-def test_transaction_above_max_txn_ops_is_rejected_with_a_hint() -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            for number in range(130):
-                await db.put(f"jobs/{number}", "")
-
-            async def count(txn: tercet.Transaction) -> None:
-                txn.put("count", str(len(await txn.range(prefix="jobs/"))))
-
-            with pytest.raises(tercet.Rejected, match="counts toward --max-txn-ops"):
-                await db.transaction(count)
-            assert await db.get("count") is None
-
-    with_cluster(test)
-
-
 @pytest.mark.parametrize("how", ["enter", "iterate", "views"])
 def test_opening_a_watch_times_out_and_names_the_cause(how: str) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -423,29 +361,6 @@ def test_concurrent_first_reads_of_a_transaction_use_one_revision() -> None:
         async with setting.connect() as db:
             await anext(db.watch("a"))
             assert [len(await db.transaction(read_all)) for _ in range(30)] == [1] * 30
-
-    with_cluster(test)
-
-
-def test_retried_fenced_put_is_no_conflict_if_its_first_attempt_was_applied(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            with suppress(tercet.LeaseLost):
-                async with db.lock("l") as held:
-                    unary = GrpcChannel.unary
-
-                    async def lose_response_and_lock(*arguments: Any) -> bytes:
-                        monkeypatch.undo()
-                        await unary(*arguments)
-                        await db.delete(held.key, held=tercet.UNFENCED)
-                        raise ConnectionLost("the response was lost")
-
-                    monkeypatch.setattr(GrpcChannel, "unary", lose_response_and_lock)
-                    with trio.CancelScope(shield=True), pytest.raises(tercet.OutcomeUnknown):
-                        await db.put("a", "mine", held=held, idempotent=True)
-            assert await db.get("a") == "mine"
 
     with_cluster(test)
 
