@@ -445,6 +445,15 @@ def test_bad_option_is_named(option: str, value: Any) -> None:
     run(scenario)
 
 
+def test_other_field_is_no_job_table() -> None:
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        table: Any = Queue.results
+        with pytest.raises(TypeError, match="expected a JobTable"):
+            db.work(table, sleep, 0.0, list[int](), slots=1)
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("cancels_main", [False, True])
 def test_only_an_uncancelled_asyncio_task_finishes_its_job(cancels_main: bool) -> None:
     async def task(db: Client, key: int, value: str, held: Attempt) -> None:
