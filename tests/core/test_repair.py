@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -54,20 +55,43 @@ def test_damage_waits_for_a_person(change: dict[str, Any], reason: str) -> None:
     assert reason in find_obstacle(replace(REPAIRABLE, **change))
 
 
-def decide(leader: NodeReport, own: NodeReport = DAMAGED, *, has_requested: bool = False) -> object:
-    return decide_damaged(own, {"a": leader}, has_requested=has_requested)
+WITHOUT_NODE = replace(LEADER, members=MEMBERS[:2])
+FINAL = replace(WITHOUT_NODE, has_removed_sender=True)
+#: What another node may report, from the highest priority to the lowest. Each has the resulting decision
+#: before the node has requested its removal, and afterward.
+REPORTS: list[tuple[NodeReport | str, type, type]] = [
+    (replace(FINAL, claim=OTHER_CLAIM), Stop, Stop),
+    (replace(FINAL, is_no_repair=True), Stop, Stop),
+    (FINAL, Stop, Removed),
+    (LEADER, RequestChange, RequestChange),
+    (replace(LEADER, has_leader=False), Wait, Wait),
+    (WITHOUT_NODE, Wait, Wait),
+    (NodeReport("a", PEERS, "a", 7), Wait, Wait),
+    ("no response", Wait, Wait),
+]
 
 
-def test_node_moves_its_data_only_after_a_final_removal_that_it_has_requested() -> None:
-    without_node = replace(LEADER, members=MEMBERS[:2])
-    final = replace(without_node, has_removed_sender=True)
-    assert decide(LEADER) == decide(LEADER, has_requested=True) == RequestChange("a")
-    assert isinstance(decide(replace(LEADER, has_leader=False)), Wait)
-    assert isinstance(decide(without_node), Wait)
-    assert isinstance(decide(without_node, has_requested=True), Wait)
-    assert isinstance(decide(final), Stop)
-    assert decide(final, has_requested=True) == Removed()
-    assert isinstance(decide(replace(final, is_no_repair=True), has_requested=True), Stop)
+@pytest.mark.parametrize("has_requested", [False, True])
+def test_node_moves_its_data_only_after_a_final_removal_that_it_has_requested(has_requested: bool) -> None:
+    for ranks in product(range(len(REPORTS)), repeat=2):
+        reports: dict[str, NodeReport | str] = {"c": replace(DAMAGED, claim=OTHER_CLAIM)}  # it is ignored
+        for name, rank in zip("ab", ranks, strict=True):
+            report = REPORTS[rank][0]
+            reports[name] = report if isinstance(report, str) else replace(report, name=name)
+        decision = decide_damaged(DAMAGED, reports, has_requested=has_requested)
+        assert type(decision) is REPORTS[min(ranks)][1 + has_requested], ranks
+        if isinstance(decision, RequestChange):
+            assert reports[decision.url] == replace(LEADER, name=decision.url)
+        elif isinstance(decision, Wait):
+            assert decision.lacks_quorum
+            assert ("cannot reach" in decision.reason) == ("no response" in reports.values())
+
+
+def test_request_counts_only_at_the_address_that_has_sent_it() -> None:
+    voter = StoredVoter(9, 3, CLAIM.incarnation, requester_url="http://c:2380")
+    assert voter.has_requested_removal("https://c:2380")
+    assert not voter.has_requested_removal("http://copy:2380")
+    assert not replace(voter, requester_url="").has_requested_removal("http://c:2380")
 
 
 @pytest.mark.parametrize(
@@ -76,20 +100,34 @@ def test_node_moves_its_data_only_after_a_final_removal_that_it_has_requested() 
 def test_node_gives_up_only_its_own_place(change: dict[str, Any]) -> None:
     node = replace(DAMAGED, **change)
     assert decide_repair(LEADER, DAMAGED) == Change(MemberCommand.REMOVE, MEMBERS[2], is_repair=True)
-    assert isinstance(decide(LEADER, node), Stop)
+    assert isinstance(decide_damaged(node, {"a": LEADER}, has_requested=False), Stop)
     assert isinstance(decide_repair(LEADER, node), Wait)
 
 
 def test_leader_removes_no_member_if_it_is_damaged_or_would_remain_alone() -> None:
     assert isinstance(decide_repair(replace(LEADER, is_damaged=True), DAMAGED), Wait)
     assert isinstance(decide_repair(replace(LEADER, members=MEMBERS[::2]), DAMAGED), Wait)
-    assert decide_repair(replace(LEADER, members=MEMBERS[:2]), DAMAGED) is None
+    with_learner = (MEMBERS[0], replace(MEMBERS[1], is_learner=True, peers=()), MEMBERS[2])
+    assert isinstance(decide_repair(replace(LEADER, members=with_learner), DAMAGED), Wait)
+    assert decide_repair(WITHOUT_NODE, DAMAGED) is None
+
+
+def test_leader_removes_no_member_that_could_not_join_again() -> None:
+    def decide(*members: MemberView) -> object:
+        return decide_repair(replace(LEADER, members=members), DAMAGED)
+
+    assert isinstance(decide(MEMBERS[0], replace(MEMBERS[1], peers=()), MEMBERS[2]), Wait)
+    joining = MemberView(4, "d", ("d",), is_learner=True, peers=tuple("abcd"))
+    assert isinstance(decide(*MEMBERS, joining), Wait)
+    blocked = replace(joining, peers=("d",))  # its eviction comes first, and is no repair
+    assert decide(*MEMBERS, blocked) == Change(MemberCommand.REMOVE, blocked)
 
 
 def test_only_a_running_member_waits_until_all_of_its_peers_are_voters() -> None:
     node = replace(DAMAGED, peers=PEERS | {"d": "d"})
     assert isinstance(decide_repair(LEADER, node), Change)
-    assert isinstance(decide_repair(LEADER, replace(node, is_running=True)), Wait)
+    assert "d is listed" in str(decide_repair(LEADER, replace(node, is_running=True)))
+    assert isinstance(decide_repair(LEADER, replace(DAMAGED, is_running=True)), Change)
 
 
 def test_only_a_running_damaged_member_can_vote() -> None:
