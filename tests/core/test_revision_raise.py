@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.core.apply_version import INITIAL, RAISED_REVISION
-from tercet.core.command import Command, encode_command
+from tercet.core.command import HEADER, Command, encode_command
 from tercet.core.incarnation import Incarnation
 from tercet.core.machine import Machine
 from tercet.core.members import MemberView
@@ -13,7 +13,7 @@ from tercet.core.mvcc.hashing import hash_history, hash_in_pages
 from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.raft.log import Log, empty_log
-from tercet.core.raft.types import Entry
+from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.revision_raise import TARGET_MAX, is_raise_due, raise_entries, target_at
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -62,8 +62,25 @@ def test_raise_is_due_until_the_incarnation_has_another_entry(incarnation: Incar
     assert not is_raise_due(incarnation, log_with(Command.MEMBER_ATTRIBUTES))
 
 
-def test_raise_is_not_due_after_the_log_was_truncated() -> None:
-    assert not is_raise_due(RECOVERED, log_with(Command.INCARNATION, Command.PUT, None).compacted(2))
+@pytest.mark.parametrize(
+    ("incarnation", "commands", "base_index", "is_due"),
+    [
+        (RECOVERED, (Command.INCARNATION, Command.PUT, None), 2, False),
+        (RECOVERED, (Command.INCARNATION, None), 1, True),
+        (RECOVERED, (Command.INCARNATION, Command.PUT), 1, False),
+        (Incarnation(id=7, index=2, ancestors=(3,)), (Command.PUT, Command.INCARNATION), 0, True),
+        (Incarnation(origin=5), (Command.PUT, None), 1, True),
+        (Incarnation(origin=5), (None, Command.PUT, None), 1, False),
+    ],
+)
+def test_entries_count_from_the_incarnation_and_only_if_the_log_has_all_of_them(
+    incarnation: Incarnation, commands: tuple[Command | None, ...], base_index: int, is_due: bool
+) -> None:
+    assert is_raise_due(incarnation, log_with(*commands).compacted(base_index)) == is_due
+
+
+def test_change_of_the_configuration_is_no_preparation() -> None:
+    assert not is_raise_due(RESTORED, empty_log().append((Entry(1, 1, b"", EntryKind.CONF_CHANGE),)))
 
 
 @pytest.mark.parametrize("origin", [0, None])
@@ -87,6 +104,8 @@ def test_any_prefix_of_the_entries_leads_to_one_raise_of_old_data(durable_count:
     entries = log.entries(1, log.last_index)
     assert not any(machine.apply(entry).error for entry in entries)
     assert [entry.data[:1] for entry in entries].count(bytes([Command.RAISE_REVISION])) == 1
+    assert {entry.data[1 : HEADER.size] for entry in entries[1:]} == {bytes(HEADER.size - 1)}  # no proposer
+    assert machine.incarnation == Incarnation(id=7, index=2, origin=5)
     assert machine.revision == machine.store.compacted == NOW
     assert not is_raise_due(machine.incarnation, log)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 
 import pytest
@@ -12,6 +13,7 @@ from tercet.core.incarnation import NO_INCARNATION
 from tercet.core.members import MemberView
 from tercet.core.repair import StoredVoter
 from tercet.core.start import (
+    HAS_SEEN_CLUSTER,
     REMOVED,
     SUPERSEDED,
     AwaitRestart,
@@ -131,12 +133,6 @@ def test_excluded_data_never_votes(starts):
         assert find_exclusion(stored, settings, OWN) == (exclusion if is_own else None)
 
 
-def test_moved_data_starts_with_etcds_flags_only_at_its_new_address():
-    stored = replace(RESTARTABLE, identity=StoredIdentity(exclusion=MOVE))
-    assert decide_start(stored, Settings(url=URL)) == RepeatDiagnosis(MOVE)
-    assert decide_start(stored, Settings(url=NEW_URL)) == Restart(LOG)
-
-
 def test_member_never_founds_or_joins_beside_data_that_it_has_not_used(starts):
     for stored, settings, decision in of_kind(starts, FindPlace, Bootstrap):
         assert not (stored.has_backend or stored.has_log) or (
@@ -160,6 +156,78 @@ def test_import_never_replaces_a_backend_or_a_log_that_it_has_not_written(starts
         assert not stored.has_backend
         if not stored.has_staged_backend:  # exactly one WAL is there, and it is not Tercet's
             assert not stored.has_log and stored.etcd.has_log != stored.has_other_log
+
+
+@pytest.mark.parametrize(
+    ("files", "step"),
+    [
+        ("etcd_log", None),
+        ("other_log", None),
+        ("staged_backend etcd_log log", None),
+        ("staged_backend etcd_imported_log log", None),
+        ("staged_backend other_log log", None),
+        ("staged_backend log", "pass the --wal-dir of the restore$"),
+        ("etcd_imported_log log", "pass the --wal-dir of the restore$"),
+        ("etcd_log log", "move /data/member/wal aside$"),
+        ("etcd_log other_log", "move /data/member/wal aside$"),
+        ("", "has no WAL for it"),
+        ("staged_backend", "has no WAL for it"),
+        ("etcd_imported_log", "has no WAL for it"),
+        ("backend etcd_log", "move /data/member/backend aside"),
+        ("backend log", "move the file out of /data"),
+    ],
+)
+def test_etcds_database_is_imported_or_the_rejection_names_the_step(files, step):
+    etcd = {f"has_{name.removeprefix('etcd_')}": True for name in files.split() if name.startswith("etcd_")}
+    own = {f"has_{name}": True for name in files.split() if not name.startswith("etcd_")}
+    decision = decide_start(Stored(paths=PATHS, etcd=EtcdFiles(**etcd), **own), Settings(url=URL))
+    assert decision == ImportEtcd() if step is None else re.search(step, decision.reason)
+
+
+def with_identity(**fields):
+    return replace(RESTARTABLE, identity=StoredIdentity(**fields))
+
+
+NODE = {"has_peers": True}
+EMPTY = Stored(paths=PATHS)
+NO_REPAIR = Exclusion(OWN, Cause.REMOVED, REMOVED, is_no_repair=True)
+
+
+@pytest.mark.parametrize(
+    ("stored", "flags", "decision"),
+    [
+        (replace(EMPTY, has_staged_backend=True, has_log=True, log=LOG), {}, FinishImport()),
+        (replace(RESTARTABLE, has_staged_backend=True), {}, Restart(LOG)),
+        (replace(RESTARTABLE, has_backend=False), {}, Restart(LOG)),
+        (replace(RESTARTABLE, damage="a bad page", voter=VOTER), NODE, Repair(VOTER, is_removed=False)),
+        (with_identity(join=Join(OWN, Stage.EMPTY)), NODE, FindPlace("")),
+        (with_identity(join=Join(OWN, Stage.EMPTY)), {}, Restart(LOG)),
+        (with_identity(exclusion=Exclusion(OWN, Cause.MISSING_DATA, "")), {}, Restart(LOG)),
+        (with_identity(exclusion=Exclusion(8, Cause.REMOVED, "")), {}, Restart(LOG)),
+        (with_identity(exclusion=MOVE), {}, RepeatDiagnosis(MOVE)),
+        (with_identity(exclusion=MOVE), {"url": NEW_URL}, Restart(LOG)),
+        (with_identity(exclusion=MOVE), NODE, Restart(LOG)),
+        (with_identity(exclusion=NO_REPAIR), {"stored_successor": False}, RepeatDiagnosis(NO_REPAIR)),
+        (replace(with_identity(exclusion=NO_REPAIR), voter=REQUESTER), NODE, RepeatDiagnosis(NO_REPAIR)),
+        (with_identity(), {"token": "other"}, Restart(LOG)),
+        (with_identity(token="other"), {"token": "other"}, Restart(LOG)),
+        (with_identity(has_used_force_flag=True), {"has_force_flag": True}, IgnoreForceFlag(is_new=False)),
+        (EMPTY, {"has_force_flag": True}, IgnoreForceFlag(is_new=True)),
+        (replace(EMPTY, has_kept_copy=True), {"is_new": False}, Bootstrap()),
+        (EMPTY, NODE, FindPlace("")),
+        (EMPTY, NODE | {"has_seen_cluster": True}, FindPlace(HAS_SEEN_CLUSTER)),
+        (EMPTY, NODE | {"has_seen_cluster": True, "seen_cluster": False}, FindPlace("")),
+    ],
+)
+def test_start_does_no_less_than_the_invariants_allow(stored, flags, decision):
+    assert decide_start(stored, Settings(**{"url": URL, **flags})) == decision
+
+
+def test_only_a_lost_wal_with_etcds_flags_needs_a_recovery(starts):
+    for stored, settings, decision in of_kind(starts, Refuse):
+        assert decision.needs_recovery == ("unless the WAL is lost" in decision.reason)
+        if decision.needs_recovery:
+            assert stored.has_backend and not stored.has_log and not settings.has_peers
 
 
 def test_only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):
@@ -209,12 +277,6 @@ def test_need_for_a_request_changes_only_how_an_empty_node_founds(starts):
         assert decide_start(stored, replace(settings, needs_request=True)) == expected
 
 
-def test_node_that_has_been_a_member_does_not_found():
-    settings = Settings(url=URL, has_peers=True)
-    assert decide_start(Stored(paths=PATHS), settings) == FindPlace("")
-    assert decide_start(Stored(paths=PATHS), replace(settings, has_seen_cluster=True)).objection
-
-
 @pytest.mark.parametrize(
     ("safeguard", "stored", "flags", "decision"),
     [
@@ -259,6 +321,8 @@ LEARNER = replace(RESTARTABLE, identity=StoredIdentity(join=Join(OWN, Stage.LEAR
         (replace(RESTARTABLE, voter=VOTERS[-1]), FINAL, Exclude(REMOVAL)),
         (replace(RESTARTABLE, voter=REQUESTER), APPLIED, AwaitRestart("a bad page", None)),
         (replace(RESTARTABLE, voter=REQUESTER), FINAL, AwaitRestart("a bad page", REMOVAL)),
+        (replace(RESTARTABLE, voter=REQUESTER), {"is_no_repair": True, **APPLIED}, Done()),
+        (replace(RESTARTABLE, voter=REQUESTER), {"is_no_repair": True, **FINAL}, Exclude(NO_REPAIR)),
         (LEARNER, {"is_removed": True}, Done()),
         (LEARNER, APPLIED, Rejoin()),
         (LEARNER, FINAL, Rejoin()),
@@ -278,3 +342,8 @@ def test_exit_stores_what_the_next_start_needs(stored, outcome, decision):
             changes, expected = {}, Restart
     after = replace(stored, identity=replace(stored.identity, **changes))
     assert isinstance(decide_start(after, settings), expected)
+
+
+def test_member_with_etcds_flags_does_not_continue_the_repair_of_a_node():
+    stored = replace(RESTARTABLE, voter=REQUESTER)
+    assert decide_exit(stored, Settings(url=URL), Outcome(member_id=OWN, **FINAL)) == Exclude(REMOVAL)

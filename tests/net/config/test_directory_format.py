@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -22,7 +23,9 @@ def test_build_is_replaced_only_after_it_has_loaded_the_data() -> None:
         upgraded = replace(world, build="new")
         DataDirectory(upgraded, "/data").mark()
         assert world.disk.read(PATH) == b"%d\nold\n" % DATA_FORMAT
-        DataDirectory(upgraded, "/data").record_build()
+        for _ in range(2):
+            DataDirectory(upgraded, "/data").record_build()
+        assert len(world.probe.lines) == 1  # type: ignore[attr-defined]
         assert world.disk.read(PATH) == b"%d\nnew\n" % DATA_FORMAT
 
     run_in_world(test)
@@ -31,10 +34,31 @@ def test_build_is_replaced_only_after_it_has_loaded_the_data() -> None:
 def test_missing_directories_pass_and_a_missing_build_is_reported() -> None:
     async def test(world: World) -> None:
         DataDirectory(world, "/data", "/wal").check_format()
+        assert DataDirectory(world, "/data").last_build() == ""
         world.disk.make_dirs("/data/member")
         world.disk.write_atomic(PATH, b"%d\n" % (DATA_FORMAT + 1))
         with pytest.raises(UnsupportedFormat) as raised:
             DataDirectory(world, "/data").check_format()
         assert UNRECORDED_BUILD in str(raised.value)
+
+    run_in_world(test)
+
+
+@pytest.mark.parametrize(
+    ("path", "content", "error"),
+    [
+        ("format", b"%d \nown\n" % DATA_FORMAT, ""),
+        ("format", b"%d\nother\n" % DATA_FORMAT, ""),
+        ("format", b"%d\nown\n" % (DATA_FORMAT + 1), "is damaged"),
+        ("format", b"%d\nother\n" % (DATA_FORMAT + 1), r"the build that wrote it \(other\)"),
+        ("backend", b"", "member/format is missing"),
+    ],
+)
+def test_inspection_first_checks_the_format(path: str, content: bytes, error: str) -> None:
+    async def test(world: World) -> None:
+        world.disk.make_dirs("/data/member")
+        world.disk.write_atomic(f"/data/member/{path}", content)
+        with pytest.raises(UnsupportedFormat, match=error) if error else nullcontext():
+            DataDirectory(replace(world, build="own"), "/data").inspect()
 
     run_in_world(test)

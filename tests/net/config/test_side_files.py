@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from zlib import crc32
 
 import pytest
 
@@ -53,6 +54,14 @@ def test_file_keeps_its_bytes_and_its_meaning_when_missing_or_damaged(name):
                 assert directory.read(file) is None
 
     run_in_world(test)
+
+
+def test_samples_with_a_wrong_checksum_or_a_partial_one_are_damaged():
+    intact = ROWS["revision-samples"][1]
+    partial = intact[4:-1]
+    for damaged in (intact[:-1] + b"\6", crc32(partial).to_bytes(4) + partial):
+        with pytest.raises(ValueError, match="checksum or the length"):
+            side_files.REVISION_SAMPLES.decode(damaged)
 
 
 def test_only_one_module_spells_the_directory_member():
