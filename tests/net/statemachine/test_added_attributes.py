@@ -16,6 +16,7 @@ import pytest
 import tercet
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
@@ -24,7 +25,7 @@ from tercet.net.statemachine.values.call_types import CallTypes
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import WRAPPERS, Typed
 from tests.support.net.statemachine.harness import Harness
-from tests.support.net.statemachine.releases import Table, read, release
+from tests.support.net.statemachine.releases import Table, read, release, run
 
 OLD_FIELDS: list[Any] = [("enabled", bool)]
 NEW_FIELDS: list[Any] = [*OLD_FIELDS, ("users", list[str] | None, None)]
@@ -92,6 +93,10 @@ class Limits(pydantic.BaseModel):
     most: int = 5
 
 
+class Sparse(msgspec.Struct, omit_defaults=True):
+    most: int = 5
+
+
 @pytest.mark.parametrize(
     ("kind", "default", "equal", "other"),
     [
@@ -101,14 +106,38 @@ class Limits(pydantic.BaseModel):
         (datetime, datetime(2027, 1, 5, tzinfo=UTC), datetime(2027, 1, 5, tzinfo=UTC), datetime(2027, 1, 6)),
         (dict[int, str], {1: "a"}, {1: "a"}, {}),
         (set[int], {0, 8}, {8, 0}, {0}),
+        (set[int], {0, 8}, {0, 8}, {0, 1}),
+        (list[int], [1, 2], [1, 2], [2, 1]),
+        (list[int], [1], [1], [1, 2]),
+        (list[int] | None, None, None, []),
+        (list[int] | dict[str, int], [], [], {}),
+        (dict[str, int], {}, {}, {"a": 1}),
+        (list[set[int]], [{0, 8}], [{8, 0}], [{0}]),
+        (dict[str, set[int]] | None, {"a": {0, 8}}, {"a": {8, 0}}, {"b": {0, 8}}),
+        (tuple[int, set[int]], (1, {0, 8}), (1, {8, 0}), (2, {8, 0})),
         (Limits, Limits(), Limits(), Limits(most=6)),
+        (Sparse, Sparse(), Sparse(), Sparse(most=6)),
+        (Sparse, Sparse(most=6), Sparse(most=6), Sparse()),
     ],
 )
 def test_constant_default_is_recognized(kind: Any, default: Any, equal: Any, other: Any) -> None:
     new = make_dataclass("Flag", [*OLD_FIELDS, ("added", kind, field(default_factory=lambda: default))])
     harness = Harness(shop(Old))
-    assert typed_call(harness, shop(new).put, value=new(True, equal)) is None
-    assert is_unavailable(typed_call(harness, shop(new).put, value=new(True, other)), "value.added")
+    assert typed_call(harness, shop(new, bool).put, value=new(True, equal)) is None
+    assert is_unavailable(typed_call(harness, shop(new, bool).put, value=new(True, other)), "value.added")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_unknown_attribute_is_removed_or_named(kind: str) -> None:
+    new = KINDS[kind]([*NEW_FIELDS, ("note", str, "")])
+    harness = Harness(shop(KINDS[kind](OLD_FIELDS)))
+    assert typed_call(harness, shop(new).put, new(enabled=True)) is None
+    assert is_unavailable(typed_call(harness, shop(new).put, new(enabled=True, note="a")), "value.note,")
+
+
+def test_attribute_without_a_default_is_always_a_value() -> None:
+    new = make_dataclass("Flag", [*OLD_FIELDS, ("users", list[str] | None)])
+    assert is_unavailable(typed_call(Harness(shop(Old)), shop(new).put, new(True, None)), "value.users")
 
 
 def test_varying_default_counts_as_a_value() -> None:
@@ -216,6 +245,72 @@ def test_attribute_in_an_ordinary_field_is_not_erased() -> None:
     assert is_unavailable(typed_call(harness, with_field(Old).put, Old(True)), "users")
 
 
+def test_default_that_the_command_changes_is_still_recognized() -> None:
+    new = make_dataclass("Flag", [*OLD_FIELDS, ("users", list[str], field(default_factory=list))])
+
+    def with_admin(flag: Any) -> Any:
+        flag.users.append("admin")
+        return flag
+
+    for store, is_lost in ((with_admin, False), (lambda flag: flag, True)):
+        harness = Harness(shop(new, store=store))
+        assert typed_call(harness, shop(new).put, new(True, ["ann"])) is None
+        outcome = typed_call(harness, shop(Old).put, Old(True))
+        assert is_unavailable(outcome, "users") if is_lost else outcome is None
+
+
+def test_old_caller_may_add_a_record_to_one_with_a_value() -> None:
+    def adding(kind: Any) -> Any:
+        def add(self: Any, value: Any) -> None:
+            self.data.append(value)
+
+        add.__annotations__["value"] = kind
+        return release({"data": list[kind]}, add=tercet.command(add))
+
+    harness = Harness(adding(New))
+    assert typed_call(harness, adding(New).add, New(True, ["ann"])) is None
+    assert typed_call(harness, adding(Old).add, Old(True)) is None
+
+
+def test_attribute_with_another_stored_name_is_not_erased() -> None:
+    old, new = (msgspec.defstruct("Flag", fields, rename="upper") for fields in (OLD_FIELDS, NEW_FIELDS))
+    harness = Harness(shop(new))
+    assert typed_call(harness, shop(new).put, new(True, ["ann"])) is None
+    assert is_unavailable(typed_call(harness, shop(old).put, old(True)), "attribute users")
+
+
+@pytest.mark.parametrize("first", ["deletion", "clearing", "new row", "unreadable row", "event"])
+@pytest.mark.parametrize("erases", [False, True])
+def test_each_write_of_a_command_is_checked(first: str, erases: bool) -> None:
+    def with_two_writes(kind: Any) -> Any:
+        def put(self: Any, value: Any) -> None:
+            match first:
+                case "deletion":
+                    del self.before[0]
+                case "clearing":
+                    self.before.clear()
+                case "event":
+                    self.emit(value)
+                case _:
+                    self.before[int(first == "new row")] = value
+            self.data[0 if erases else 1] = value
+
+        put.__annotations__["value"] = kind
+        fields = {"before": Table[int, kind], "data": Table[int, kind]}
+        return release(fields, events=(kind,), put=tercet.command(put))
+
+    harness = Harness(with_two_writes(New))
+    run(harness, lambda self: self.before.update({0: New(True, ["ann"])}))
+    run(harness, lambda self: self.data.update({0: New(True, ["ann"])}))
+    if first == "unreadable row":
+        [key] = [key for key in harness.backend if b"shop.before" in key]
+        harness.backend[key] = b"\x01"
+        harness.member.custom.load(key, b"\x01")
+        harness.restart()
+    outcome = typed_call(harness, with_two_writes(Old).put, Old(True))
+    assert is_unavailable(outcome, "users in") and "data" in outcome.message if erases else outcome is None
+
+
 def test_rejection_uses_up_no_idempotency_key() -> None:
     harness = Harness(shop(Old))
     new = shop(New)
@@ -233,6 +328,28 @@ def test_call_by_name_may_omit_an_attribute_but_not_add_one() -> None:
     assert harness.call("put", {"enabled": True, "users": ["ann"]}) is None
     assert harness.call("put", {"enabled": True}) is None
     assert "missing required field `enabled`" in harness.call("put", {"enable": True}).message
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ("", ""),
+        ("[]", ""),
+        ('{"value": {"enabled": true, "user": 1}}', "unknown attribute value.user"),
+        ('[{"enabled": true, "%s": 1}]' % ("x" * 5000), "x. Correct or remove it"),
+        ("[[1, 2]]", "Expected `object"),
+        ("5", "Expected `"),
+        ("[", "truncated"),
+    ],
+    ids=range(7),
+)
+def test_arguments_by_name_are_checked_in_every_form(arguments: str, text: str) -> None:
+    def put(self: Any, value: Any = None) -> None:
+        pass
+
+    put.__annotations__["value"] = Old | None
+    [outcome] = Harness(release({}, put=tercet.command(put))).request(Calls("shop", "put", [arguments]))
+    assert outcome.code == Status.INVALID_ARGUMENT and text in outcome.message if text else outcome is None
 
 
 class Pair(NamedTuple):

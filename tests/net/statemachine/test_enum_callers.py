@@ -167,6 +167,32 @@ def test_only_other_numbers_are_rejected(wrapper: str, parameter: str) -> None:
     assert send(APPENDED, OLD) is None
 
 
+def test_parameter_is_found_by_name_before_its_position() -> None:
+    def with_parameters(**kinds: Any) -> Any:
+        def first_then_second(self: Any, first: Any, second: Any = None) -> None:
+            pass
+
+        def second_then_first(self: Any, second: Any, first: Any) -> None:
+            pass
+
+        def only_first(self: Any, first: Any) -> None:
+            pass
+
+        functions = {
+            "first second": first_then_second,
+            "second first": second_then_first,
+            "first": only_first,
+        }
+        function = functions[" ".join(kinds)]
+        function.__annotations__.update(kinds)
+        return release({}, send=tercet.query(function))
+
+    harness = Harness(with_parameters(first=OLD, second=INSERTED | None))
+    swapped = with_parameters(second=INSERTED, first=OLD)
+    assert typed_call(harness, swapped.send, first=OLD.PAID, second=INSERTED.PAID) is None
+    assert typed_call(harness, with_parameters(first=OLD).send, OLD.PAID) is None
+
+
 def test_stored_result_of_an_idempotency_key_is_not_misread() -> None:
     def returning(state: Any) -> Any:
         def pay(self: Any) -> Any:
@@ -198,6 +224,31 @@ def test_conversion_is_left_to_the_check_of_versions() -> None:
     assert not subscriber_problem(harness, shop(OLD))
     failure = typed_call(harness, shop(OLD).set_state, 1, OLD.PAID)
     assert failure.cause == rpc.CallFailure.OTHER_VERSION
+
+
+@pytest.mark.parametrize(
+    ("version", "converted_at", "is_rejected"),
+    [(0, 0, True), (1, 0, False), (2, 0, True), (2, 2, True), (3, 3, False)],
+)
+def test_only_a_conversion_between_the_two_versions_spares_a_subscriber_the_check(
+    version: int, converted_at: int, is_rejected: bool
+) -> None:
+    harness = Harness(shop(OLD))
+    deploy(harness, shop(INSERTED, version=2, convert=conversion(INSERTED, 2, renumber)))
+    schema_row = harness.member.custom.groups[SCHEMAS][b"shop"]
+    conversions = {"convert": conversion(OLD, converted_at, int)} if converted_at else {}
+    types = event_types(shop(OLD, version=max(version, 1), **conversions))
+    assert bool(subscriber_failure(schema_row, "shop", version, types)) == is_rejected
+
+
+def test_each_event_of_a_subscriber_is_checked() -> None:
+    converted = enum("FIRST SECOND", IntEnum)
+    unsubscribed, skipped = (make_dataclass(name, [("value", converted)]) for name in ("A", "B"))
+    old, renumbered = (make_dataclass("C", [("state", state)]) for state in (OLD, INSERTED))
+    harness = Harness(release({}, events=(unsubscribed, skipped, old)))
+    subscriber = release({}, 2, events=(skipped, renumbered), convert=conversion(converted, 2, int))
+    failure = subscriber_problem(harness, subscriber)
+    assert failure and "the event C" in failure.message
 
 
 def test_rejection_outlasts_a_new_version_without_a_conversion() -> None:
