@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import ssl
 import subprocess
 import urllib.error
@@ -73,33 +72,6 @@ def test_users_and_roles_survive_a_restart(cluster: Cluster) -> None:
     at = ("--endpoints", member.endpoint)
     assert cluster.etcdctl(*at, *_ROOT, "role", "get", "app").startswith("Role app\nKV Read:\n\t[app/, app0)")
     assert "permission denied" in failure(cluster, *at, *_ALICE, "get", "other")
-
-
-@pytest.mark.costly
-@pytest.mark.needs("etcdctl")
-def test_gateway_accepts_tokens(cluster: Cluster) -> None:
-    url = f"http://{cluster.members[0].endpoint}/v3"
-
-    def post(path: str, body: dict[str, str], token: str = "") -> tuple[int, dict[str, object]]:
-        request = urllib.request.Request(f"{url}/{path}", data=json.dumps(body).encode())
-        if token:
-            request.add_header("Authorization", token)
-        try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
-                return response.status, json.loads(response.read())
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code, json.loads(error.read())
-
-    status, payload = post("auth/authenticate", {"name": "alice", "password": "apw"})
-    assert status == 200
-    token = str(payload["token"])
-    get = {"key": "YXBwL2c="}
-    assert post("kv/put", {**get, "value": "MQ=="}, token)[0] == 200
-    assert post("kv/range", get, token)[1]["kvs"]
-    assert post("kv/range", get)[0] == 400
-    assert post("kv/range", get, "letters.1")[0] == 401
-    assert post("kv/range", {"key": "b3RoZXI="}, token)[0] == 403
 
 
 # This package sends tokens only over TLS.

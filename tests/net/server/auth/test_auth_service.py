@@ -148,6 +148,18 @@ def test_invalid_token_is_rejected_without_proposal(token: str) -> None:
     with_auth_harness(test)
 
 
+@pytest.mark.parametrize(("method", "message"), [
+    ("Range", rpc.RangeRequest()), ("Put", rpc.PutRequest()), ("DeleteRange", rpc.DeleteRangeRequest()),
+    ("Txn", rpc.TxnRequest(compare=[rpc.Compare()])),
+])  # fmt: skip
+def test_invalid_request_is_reported_before_an_invalid_token(method: str, message: Message) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        call = await harness.complete(f"KV/{method}", message, token="letters.3")
+        assert call.status == (3, "etcdserver: key is not provided")
+
+    with_auth_harness(test)
+
+
 @pytest.mark.parametrize("field", ["token", "authorization"])
 def test_etcd_3_4_rejects_invalid_token_while_auth_is_disabled(field: str) -> None:
     async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:

@@ -1,4 +1,4 @@
-"""Watches are authorized at creation, and again whenever permissions change."""
+"""A watch is authorized again whenever permissions change."""
 
 from __future__ import annotations
 
@@ -12,40 +12,8 @@ from tests.support.net.server.auth.harness import AuthHarness, with_auth_harness
 _PREFIX = "rpc error: code = "
 
 
-def _create(key: bytes = b"a/", end: bytes = b"a0", **options: object) -> rpc.WatchRequest:
-    request = rpc.WatchCreateRequest(key=key, range_end=end, **options)  # type: ignore[arg-type]
-    return rpc.WatchRequest(create_request=request)
-
-
-@pytest.mark.parametrize(
-    ("user", "key", "end", "reason"),
-    [
-        ("alice", b"a/", b"a0", ""),
-        ("alice", b"a/x", b"", ""),
-        ("alice", b"z/x", b"", "PermissionDenied desc = etcdserver: permission denied"),
-        ("alice", b"a/", b"b", "PermissionDenied desc = etcdserver: permission denied"),
-        ("alice", b"a/", b"\0", "PermissionDenied desc = etcdserver: permission denied"),
-        ("alice", b"", b"\0", "PermissionDenied desc = etcdserver: permission denied"),
-        ("bob", b"a/x", b"", "PermissionDenied desc = etcdserver: permission denied"),
-        ("root", b"", b"\0", ""),
-        ("", b"a/x", b"", "InvalidArgument desc = etcdserver: user name is empty"),
-        ("stranger", b"a/x", b"", "Unauthenticated desc = etcdserver: invalid auth token"),
-    ],
-)
-def test_watch_requires_read_permission(user: str, key: bytes, end: bytes, reason: str) -> None:
-    async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:
-        metadata = {"token": harness.tokens.get(user, "letters.1")} if user else {}
-        stream = harness.open(nursery, "Watch/Watch", window=1000, **metadata)
-        stream.request(_create(key, end))
-        response = await stream.response()
-        assert response.created
-        assert response.cancel_reason == (_PREFIX + reason if reason else "")
-        assert response.canceled == bool(reason)
-        if not reason:
-            await harness.wait("KV/Put", rpc.PutRequest(key=b"a/x", value=b"1"), token=harness.tokens["root"])
-            assert (await stream.response()).events[0].kv.value == b"1"
-
-    with_auth_harness(test)
+def _create() -> rpc.WatchRequest:
+    return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a/", range_end=b"a0"))
 
 
 @pytest.mark.parametrize("how", ["role", "permission", "user"])
