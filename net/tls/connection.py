@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -62,6 +63,7 @@ class TlsConnection:
         )
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
         self._encrypted_ahead = 0  # plaintext bytes already encrypted but not yet reported as sent
+        self._unread = b""  # plaintext that ``close_sending`` has taken from OpenSSL
         self._sending = False
         self._established = False
         self._closed = False
@@ -88,12 +90,13 @@ class TlsConnection:
 
     def raw_certificates(self) -> list[bytes]:
         """Return the peer's certificate chain as DER, leaf first."""
-        chain = getattr(self._tls, "get_unverified_chain", None)  # Python 3.13
-        certificates = [bytes(der) for der in chain()] if chain is not None else []
-        if certificates:
-            return certificates
-        leaf = self._tls.getpeercert(binary_form=True)
-        return [leaf] if leaf else []
+        if sys.version_info >= (3, 13):
+            chain = self._tls.get_unverified_chain()
+        else:  # earlier versions have the method only on the private object
+            objects = self._tls._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]
+            chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in objects]
+        leaf = self._tls.getpeercert(binary_form=True)  # a resumed session may have no chain
+        return [leaf, *chain[1:]] if leaf else []
 
     async def handshake(
         self, accept: Callable[[TlsConnection], None] | None = None, budget: WorkBudget | None = None
@@ -242,6 +245,10 @@ class TlsConnection:
 
     def _decrypt(self, max_bytes: int) -> bytes | None:
         """Like ``_read_plaintext``, but if it needs more input, send any TLS-level reply and return None."""
+        if self._unread:
+            data = self._unread[:max_bytes]
+            self._unread = self._unread[max_bytes:]
+            return data
         try:
             return self._read_plaintext(max_bytes)
         except ssl.SSLWantReadError:
@@ -299,6 +306,9 @@ class TlsConnection:
 
     def close_sending(self) -> None:
         self._check_open()
+        # OpenSSL's shutdown also reads, and fails the connection if it finds data.
+        with contextlib.suppress(OSError):
+            self._unread += self._read_plaintext(sys.maxsize)
         self._send_close_notify()
         self._transport.close_sending()
 

@@ -58,8 +58,13 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
     except ValueError as problem:
         raise CertificateRejected(f"transport: cannot read the revocation list: {problem}") from None
     for der in certificates:
-        serial = x509.load_der_x509_certificate(der).serial_number
-        if revoked.get_revoked_certificate_by_serial_number(serial) is not None:
+        # OpenSSL accepts more encodings, and ignores the certificates that the chain does not need.
+        try:
+            serial = x509.load_der_x509_certificate(der).serial_number
+            entry = revoked.get_revoked_certificate_by_serial_number(serial)
+        except (ValueError, x509.InvalidVersion) as problem:
+            raise CertificateRejected(f"transport: cannot read a certificate: {problem}") from None
+        if entry is not None:
             raise CertificateRejected(f"transport: certificate serial {serial:x} revoked")
 
 
@@ -71,7 +76,7 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
     host = remote.rpartition(":")[0].strip("[]")
     if _parse_ip(host) is None:
         return  # a Unix socket: file permissions control access
-    if ips and matches_host(certificate, host):
+    if matches_host(certificate, host):
         return
     if not names:
         raise CertificateRejected(f"x509: certificate is valid for {', '.join(ips)}, not {host}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -43,6 +44,7 @@ class Authority:
     def __init__(self, directory: Path, name: str = "authority", *, fixed_size: bool = False) -> None:
         self.directory = directory
         self._fixed_size = fixed_size
+        self._chain = b""  # follows each certificate that this CA issues
         self._key = self._new_key()
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = self._builder(self._name, -1, 30).public_key(self._key.public_key())
@@ -55,6 +57,19 @@ class Authority:
         self.certificate = builder.sign(self._key, self._hash).public_bytes(_PEM)
         self.file = str(directory / f"{name}.pem")
         Path(self.file).write_bytes(self.certificate)
+
+    def intermediate(self, name: str, *, days: tuple[int, int] = (-1, 30)) -> Authority:
+        """Return a CA that this one has issued. Its certificate follows each one that it issues."""
+        child = copy.copy(self)
+        child._key = self._new_key()
+        child._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = self._builder(child._name, *days).public_key(child._key.public_key())
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        child.certificate = builder.sign(self._key, self._hash).public_bytes(_PEM)
+        child._chain = child.certificate + self._chain
+        child.file = str(self.directory / f"{name}.pem")
+        Path(child.file).write_bytes(child.certificate)
+        return child
 
     def sign(
         self,
@@ -79,7 +94,7 @@ class Authority:
         certificate = builder.sign(self._key, self._hash)
         stem = self.directory / (file or name or "nameless")
         pair = Pair(
-            certificate.public_bytes(_PEM),
+            certificate.public_bytes(_PEM) + self._chain,
             key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
             f"{stem}.crt",
             f"{stem}.key",
