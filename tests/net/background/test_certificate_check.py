@@ -14,6 +14,8 @@ from tercet.net.common.warning_limiter import INTERVAL_SECONDS
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.tls.authority import Authority, Pair
+from tercet.net.tls.expiry import expiry_samples, first_expiring
+from tercet.net.tls.memory_files import MemoryFiles
 from tercet.net.tls.settings import TlsSettings
 from tercet.net.world import World
 from tercet.sim.simulation import Simulation
@@ -70,6 +72,40 @@ def test_only_the_end_of_the_own_chain_is_reported(
             assert check.warning.partition(" on ")[0] == warning
 
     run_on_host(Simulation(1, members=0), program)
+
+
+def test_first_end_in_any_file_of_any_port_is_found() -> None:
+    authority = authority_with(3650)
+    end = NOW + 365 * DAY
+    files = MemoryFiles((
+        ("early", authority.sign("n1", ["127.0.0.1"], NOW, 365).certificate),
+        ("late", authority.sign("n1", ["127.0.0.1"], NOW, 366).certificate),
+        ("ca", authority.pair.certificate),
+        ("damaged", b"nonsense"),
+    ))  # fmt: skip
+    for ports in (
+        [TlsSettings("early")],
+        [TlsSettings("damaged"), TlsSettings("late"), TlsSettings("early", trusted_ca_file="ca")],
+        [TlsSettings("late", client_cert_file="early")],
+        [TlsSettings("damaged", client_cert_file="early")],
+    ):
+        assert first_expiring(files, ports, end - 30 * DAY - 1) is None
+        for now in (end - 30 * DAY, end + 2 * DAY):
+            expiry, path, is_authority = first_expiring(files, ports, now)
+            assert (expiry.timestamp(), path, is_authority) == (end, "early", False)
+    samples = expiry_samples(files, TlsSettings("early", client_cert_file="late"), TlsSettings("damaged"))
+    assert {sample.labels[0][1]: sample.value for sample in samples} == {
+        "cert-file": end, "client-cert-file": end + DAY, "peer-cert-file": 0,
+    }  # fmt: skip
+
+
+def test_ca_that_was_reissued_with_its_key_counts_with_its_later_end() -> None:
+    old, new = (Authority.create("tercet", NOW, days, scalar=1) for days in (100, 3650))
+    leaf = old.sign("app", (), NOW, 365).certificate
+    for bundle, expected in (([old], "ca"), ([old, new], None), ([new, old], None)):
+        files = MemoryFiles((("cert", leaf), ("ca", b"".join(ca.pair.certificate for ca in bundle))))
+        expiring = first_expiring(files, [TlsSettings("cert", trusted_ca_file="ca")], NOW + 99 * DAY)
+        assert (expiring and expiring.path) == expected
 
 
 def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> None:

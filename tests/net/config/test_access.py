@@ -112,6 +112,20 @@ def test_node_with_peers_beyond_loopback_founds_only_on_request(flags, environme
     assert guarded(flags, environment).founds_only_on_request == needs_request
 
 
+def test_local_node_answers_only_for_loopback_and_its_own_hosts():
+    flags = "--peers=n1=127.0.0.2 --listen-client-urls=http://127.0.0.3:1 --advertise-client-urls=http://db:1"
+    expected = {"localhost", "127.0.0.1", "::1", "", "127.0.0.2", "127.0.0.3", "db"}
+    assert set(guarded(flags).host_whitelist) == expected
+
+
+def test_rejection_names_an_open_address_beyond_loopback_first():
+    flags = (
+        f"--peers=n1=10.0.0.1 {PEER_CERTIFICATES} --listen-client-urls=http://127.0.0.1:1,http://10.0.0.2:1"
+    )
+    with pytest.raises(UnauthenticatedAccess, match=r"because 10\.0\.0\.2:1 is not"):
+        guarded(flags)
+
+
 def test_explicit_settings_for_browsers_stay():
     config = guarded("--peers=n1=localhost --host-whitelist=* --reject-cross-origin=false")
     assert (config.host_whitelist, config.reject_cross_origin) == (("*",), False)

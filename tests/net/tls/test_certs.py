@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import ssl
@@ -14,11 +15,14 @@ from click.testing import CliRunner
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
 
+from tercet.net.common import portable
 from tercet.net.real.world import real_world
 from tercet.net.tls.authority import Authority
 from tercet.net.tls.commands import certs
 from tercet.net.tls.expiry import expiry_samples
 from tercet.net.tls.settings import TlsSettings
+
+from tests.support.net.tls.certificates import Authority as OtherAuthority
 
 
 def run(directory: Path, *args: str, status: int = 0) -> str:
@@ -33,6 +37,7 @@ def handshake(server: tuple[Path, str], client: tuple[Path, str], host: str) -> 
     for context, (directory, name) in zip(contexts, (server, client), strict=True):
         context.load_cert_chain(directory / f"{name}.crt", directory / f"{name}.key")
         context.load_verify_locations(directory / "ca.crt")
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     contexts[0].verify_mode = ssl.CERT_REQUIRED
     one, two = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = (
@@ -57,7 +62,61 @@ def test_issued_certificates_pass_mutual_tls(tmp_path: Path) -> None:
         assert handshake((tmp_path, "n1"), (tmp_path, "alice"), host) == {"commonName": "alice"}
     with pytest.raises(ssl.SSLCertVerificationError):
         handshake((tmp_path, "n1"), (tmp_path, "alice"), "10.0.0.2")
-    assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("*.key")} == {0o600}
+
+
+def test_only_the_owner_reads_a_key_even_after_an_interrupted_run(tmp_path: Path) -> None:
+    (tmp_path / ".alice.key.new").write_text("readable by everybody")
+    previous = os.umask(0)
+    try:
+        run(tmp_path, "--member", "n1=10.0.0.1", "--client", "alice")
+    finally:
+        os.umask(previous)
+    modes = {(path.suffix, stat.S_IMODE(path.stat().st_mode)) for path in tmp_path.iterdir()}
+    assert modes == {(".key", 0o600), (".crt", 0o644)}
+
+
+def test_file_is_synced_before_it_gets_its_name_and_the_key_comes_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps: list[object] = []
+    monkeypatch.setattr(portable, "sync_file", lambda descriptor: steps.append(os.fstat(descriptor).st_size))
+    monkeypatch.setattr(portable, "sync_name", lambda path: steps.append((path, os.path.exists(path))))
+    directory = tmp_path / "new" / "certs"
+    run(directory, "--client", "alice")
+    paths = [directory / name for name in ("ca.key", "ca.crt", "alice.key", "alice.crt")]
+    assert steps == [step for path in paths for step in (path.stat().st_size, (str(path), True))]
+
+
+def test_only_a_ca_can_issue_and_only_a_member_has_hosts(tmp_path: Path) -> None:
+    def profile(certificate: x509.Certificate) -> tuple[object, ...]:
+        found = {type(extension.value): extension.value for extension in certificate.extensions}
+        critical = {type(extension.value) for extension in certificate.extensions if extension.critical}
+        assert critical == {x509.BasicConstraints, x509.KeyUsage}
+        usage = found[x509.KeyUsage]
+        is_ca = found[x509.BasicConstraints].ca
+        assert (usage.key_cert_sign, usage.crl_sign, usage.digital_signature) == (is_ca, is_ca, not is_ca)
+        assert (x509.ExtendedKeyUsage in found) != is_ca
+        names = found.get(x509.SubjectAlternativeName)
+        hosts = None if names is None else [str(name.value) for name in names]
+        seconds = (certificate.not_valid_after_utc - certificate.not_valid_before_utc).total_seconds()
+        return is_ca, hosts, (seconds - 300) / 86400
+
+    output = run(tmp_path, "--member", "n1= db1 , ,localhost", "--client", "alice", "--days", "7")
+    assert "db1, localhost, 127.0.0.1, 7 days\n" in output and "a client, 7 days\n" in output
+    chains = b"".join((tmp_path / f"{name}.crt").read_bytes() for name in ("ca", "n1", "alice"))
+    assert list(map(profile, x509.load_pem_x509_certificates(chains))) == [
+        (True, None, 3650), (False, ["db1", "localhost", "127.0.0.1"], 7), (True, None, 7), (False, None, 7),
+    ]  # fmt: skip
+
+
+def test_instructions_use_the_first_member_and_the_first_client(tmp_path: Path) -> None:
+    members = run(tmp_path, "--member", "n1=a", "--member", "n2=b")
+    assert "standalone n1" in members and "--name=n1" in members and "--cacert" not in members
+    clients = run(tmp_path, "--client", "alice", "--client", "bob")
+    assert "Connect as alice" in clients and "--name" not in clients
+    assert f'tls="{tmp_path}"' in clients and "Do not copy" in clients
+    run(tmp_path, "--client", "alice", "--renew")
+    assert not list(tmp_path.glob("*.p12"))
 
 
 @pytest.mark.parametrize("host", ["fe80::1", "[fe80::1]", "[fe80::1%eth0]"])
@@ -122,7 +181,9 @@ def test_existing_certificates_are_kept_without_renew(tmp_path: Path) -> None:
     ("words", "output"),
     [
         ((), "specify at least one"),
-        (("--member", "n1"), "has no addresses"),
+        (("--member", "db"), "has no addresses; for example: db="),
+        (("--member", "="), "has no addresses; for example: n1="),
+        (("--from-secret",), "--from-secret needs a --client"),
         (("--member", "../n1=10.0.0.1"), "is not a valid file name"),
         (("--member", "n1=10.0.0.1", "--browser"), "--browser needs a --client"),
         (("--member", "n1=[fd00::1]:2380"), "omit any scheme and port"),
@@ -143,6 +204,10 @@ def test_missing_or_mismatched_ca_key_signs_nothing(tmp_path: Path) -> None:
     run(tmp_path / "other", "--client", "bob")
     shutil.copy(tmp_path / "other" / "ca.key", key)
     assert "do not match" in run(tmp_path, "--client", "bob", status=1)
+    for file, words in (("alice.key", ("alice", "--browser")), ("ca.key", ("bob",))):
+        run(tmp_path / "other", "--client", "alice")
+        (tmp_path / "other" / file).write_bytes(OtherAuthority(tmp_path, fixed_size=True).sign("ed25519").key)
+        assert "must be an elliptic curve key" in run(tmp_path / "other", "--client", *words, status=1)
     assert not (tmp_path / "bob.crt").exists()
 
 
@@ -152,6 +217,7 @@ def test_browser_file_has_the_existing_certificate_and_needs_the_password(tmp_pa
     [password] = re.findall(r"password (\w+)", run(tmp_path, "--client", "alice", "--browser"))
     file = tmp_path / "alice.p12"
     key, certificate, _ = pkcs12.load_key_and_certificates(file.read_bytes(), password.encode())
+    assert len(password) == 24  # 96 bits
     assert certificate == issued and key is not None and key.public_key() == issued.public_key()
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     with pytest.raises(ValueError, match="password"):

@@ -22,6 +22,7 @@ from tercet.net.config.command_line import parse
 from tercet.net.connections.dial import Dialer
 from tercet.net.real.client_world import client_world
 from tercet.net.real.launch import TERCET
+from tercet.net.real.world import real_world
 from tercet.net.tls.authority import Authority, Pair
 from tercet.net.tls.commands import certs
 from tercet.net.tls.context import ClientCredentials, ServerCredentials, peer_client_tls
@@ -100,7 +101,15 @@ def append_authority() -> None:
     Path("certs/n1.crt").write_text(Path("certs/n1.crt").read_text() + Path("certs/ca.crt").read_text())
 
 
+def issue_without_intermediate() -> None:
+    """Give n1 a client's certificate, followed by the members' issuer."""
+    issuer = Path("certs/n1.crt").read_text().partition("-----END CERTIFICATE-----\n")[2]
+    issue("--client n1 --renew")
+    Path("certs/n1.crt").write_text(Path("certs/n1.crt").read_text() + issuer)
+
+
 MISTAKES = {
+    "not a member's certificate": issue_without_intermediate,
     "ca.crt: no such file": lambda: shutil.rmtree("certs"),
     "n1.key: no such file": Path("certs/n1.key").unlink,
     "does not match": lambda: shutil.copy("certs/app.key", "certs/n1.key"),
@@ -173,6 +182,30 @@ def test_client_does_not_guess_between_users_or_fall_back_to_plaintext() -> None
         tercet.connect("http://n1:2379", tls="certs")
     with pytest.raises(ValueError, match="tls= replaces"):
         tercet.connect(tls="certs", cacert="other.crt")
+
+
+def test_client_without_a_clients_key_uses_a_members_and_is_advised_to_renew_it_as_such() -> None:
+    world = client_world("test")
+    Path("certs/app.key").unlink()
+    assert client_tls(world, "certs", "").cert_file == "certs/n1.crt"
+    issue_for_one_day(-2)
+    with pytest.raises(ValueError, match=r"certificate has expired\. Run `.* --member n1=HOST --renew`"):
+        client_tls(world, "certs", "")
+    with pytest.raises(ValueError, match=r"app.crt: open certs/app.key: .* --client app --renew`"):
+        client_tls(world, "certs", "app")
+    Path("certs/n1.key").unlink()
+    with pytest.raises(ValueError, match=r"has no key of a client or a member.* --client NAME`"):
+        client_tls(world, "certs", "")
+
+
+def test_client_verifies_unchanged_files_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = real_world("test", environment={})
+    counts = []
+    for now in (600.0, 659.0, 660.0):
+        monkeypatch.setattr(type(world.clock), "wall", lambda _, now=now: now)
+        client_tls(world, "certs", "app")
+        counts.append(world.cached.cache_info().misses)
+    assert counts == [1, 1, 2]
 
 
 def test_certificates_are_valid_on_a_host_whose_clock_is_behind() -> None:

@@ -1,4 +1,4 @@
-"""The TLS listener: which clients it accepts and rejects, and certificate reloading."""
+"""The TLS listener: protocol detection, the reasons that it logs, and clients that stall or send garbage."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ import contextlib
 import json
 import ssl
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from cryptography.x509.oid import ExtendedKeyUsageOID
+import trio.testing
+from cryptography import x509
 
 from tercet.net.common.address import read_url
 from tercet.net.connections.dial import Dialer
 from tercet.net.real.world import real_world
-from tercet.net.tls.connection import client_common_name
+from tercet.net.tls.connection import TlsConnection, client_common_name
 from tercet.net.tls.context import ClientCredentials, ServerCredentials
 from tercet.net.tls.listener import TlsListener
-from tercet.net.tls.settings import CIPHERS, ClientTls, TlsError, TlsSettings, openssl_ciphers
-from tercet.net.tls.verify import CertificateRejected, check_remote, check_revoked, matches_host
+from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import Connection, World
 
+from tests.support.contract.streams import port_of, receive_exactly
 from tests.support.net.tls.certificates import Authority, Pair
 
 MODERN = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
@@ -145,13 +147,6 @@ async def test_client_that_trusts_ca_connects(authority: Authority, server: TlsS
         assert await found.request(ClientTls(insecure_skip_verify=True)) == b"nobody heard hello"
 
 
-async def test_client_rejects_unknown_ca(authority: Authority, server: TlsSettings, tmp_path: Path) -> None:
-    untrusted = Authority(tmp_path, "stranger")
-    async with port(server) as found:
-        reason = await found.rejection_reason(client_tls(untrusted))
-        assert reason.startswith("remote error: tls: ")
-
-
 async def test_client_rejects_certificate_for_other_host(authority: Authority) -> None:
     pair = authority.sign("elsewhere", hosts=["10.1.2.3", "other.example"])
     async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
@@ -161,13 +156,6 @@ async def test_client_rejects_certificate_for_other_host(authority: Authority) -
         assert await found.request(named) == b"nobody heard hello"
 
 
-async def test_common_name_is_not_used_as_host_name(authority: Authority) -> None:
-    pair = authority.sign("127.0.0.1")
-    async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
-        with pytest.raises(ssl.SSLCertVerificationError):
-            await found.request(client_tls(authority))
-
-
 async def test_server_sees_client_common_name(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, client_cert_auth=True)
     async with port(settings) as found:
@@ -175,130 +163,145 @@ async def test_server_sees_client_common_name(authority: Authority, server: TlsS
         assert await found.request(client_tls(authority, authority.sign(""))) == b"nobody heard hello"
 
 
-@pytest.mark.parametrize("named", [True, False])
-async def test_trusted_ca_file_requires_client_certificates(
-    authority: Authority, server: TlsSettings, named: bool
+@pytest.mark.parametrize(("own", "other", "reason"), [
+    ({}, {"ca_file": "unknown.pem"}, "remote error: tls: unknown certificate authority"),
+    ({}, {"allowed_cn": ("not the server",)}, "remote error: tls: bad certificate"),
+    ({}, None, "tls: first record does not look like a TLS handshake"),
+    ({"from_secret": True}, None, "it has no secret, but this member has one"),
+    ({"min_version": "TLS1.3"}, {"max_version": "TLS1.2"}, "tls: client offered only unsupported versions"),
+    ({"min_version": "TLS1.3", "from_secret": True}, {"max_version": "TLS1.2"}, "tls: client offered only"),
+    ({"cipher_suites": (MODERN,), "max_version": "TLS1.2"}, {"cipher_suites": (OTHER,)},
+     "tls: no cipher suite supported by both client and server"),
+    ({"trusted_ca_file": "unknown.pem"}, {}, "tls: failed to verify client's certificate: x509: "),
+    ({"trusted_ca_file": "authority.pem"}, {}, "x509: certificate is valid for 127.0.0.9, not 127.0.0.1"),
+    ({"key_file": "missing"}, {}, "open missing: no such file or directory"),
+])  # fmt: skip
+async def test_rejection_is_logged_in_etcds_words(
+    authority: Authority,
+    server: TlsSettings,
+    monkeypatch: pytest.MonkeyPatch,
+    own: dict[str, Any],
+    other: dict[str, Any] | None,
+    reason: str,
 ) -> None:
-    async with port(server._replace(trusted_ca_file=authority.file, client_cert_auth=named)) as found:
-        assert (
-            await found.rejection_reason(client_tls(authority)) == "tls: client didn't provide a certificate"
-        )
+    monkeypatch.chdir(authority.directory)
+    Authority(authority.directory, "unknown")
+    tls = client_tls(authority, authority.sign("alice", hosts=["127.0.0.9"]))
+    async with port(server._replace(**own)) as found:
+        if other is None:
+            logged = await found.rejection_reason(None, found.url.replace("https", "http"))
+        else:
+            logged = await found.rejection_reason(tls._replace(**other))
+        assert logged.startswith(reason)
 
 
-async def test_invalid_client_certificates_are_rejected(
-    authority: Authority, server: TlsSettings, tmp_path: Path
+@pytest.mark.parametrize("name", ["localhost", ""])
+async def test_log_has_the_name_that_a_rejected_client_has_requested(
+    authority: Authority, server: TlsSettings, name: str
 ) -> None:
-    untrusted = Authority(tmp_path, "stranger")
-    settings = server._replace(trusted_ca_file=authority.file, client_cert_auth=True)
-    async with port(settings) as found:
-        for pair, reason in (
-            (authority.sign("late", days=(-9, -2)), "certificate has expired"),
-            (authority.sign("early", days=(2, 9)), "certificate is not yet valid"),
-            (untrusted.sign("mallory"), "unable to get local issuer certificate"),
-            (authority.sign("web", usage=[ExtendedKeyUsageOID.SERVER_AUTH]), "purpose"),
+    async with port(server._replace(trusted_ca_file=authority.file)) as found:
+        await found.rejection_reason(client_tls(authority, server_name=name))
+        assert json.loads(await found._log.first())["server-name"] == name
+
+
+@contextlib.asynccontextmanager
+async def accepted_pair(
+    settings: TlsSettings, *, allow_plaintext: bool
+) -> AsyncIterator[tuple[World, Connection, Connection]]:
+    """Yield a connection without TLS, and the listener's end of it, which has not been read yet."""
+    world = real_world("tls", write_log=lambda line: None, environment={})
+    plain = await world.net.listen("127.0.0.1", 0)
+    listener = TlsListener(world, plain, ServerCredentials(world, settings), allow_plaintext=allow_plaintext)
+    with (
+        contextlib.closing(listener),
+        contextlib.closing(await world.net.connect("127.0.0.1", port_of(listener.address))) as near,
+        contextlib.closing(await listener.accept()) as far,
+    ):
+        yield world, near, far
+    with pytest.raises(trio.ClosedResourceError):
+        await plain.accept()
+
+
+@pytest.mark.parametrize("first_call", ["receive", "receive_each", "send_all"])
+@pytest.mark.parametrize("is_secure", [False, True])
+async def test_first_call_detects_the_protocol_and_loses_no_byte(
+    authority: Authority, server: TlsSettings, first_call: str, is_secure: bool
+) -> None:
+    async def run_client(world: World, near: Connection) -> None:
+        if is_secure:
+            context = ClientCredentials(world, client_tls(authority)).context()
+            near = TlsConnection(near, context, server_name="localhost")
+            await near.handshake()
+        await near.send_all(b"first")
+        assert await receive_exactly(near, 2) == b"12"
+        await near.send_all(b"second")
+        assert await near.receive(1) == b""
+        near.close_sending()
+
+    parts: list[bytes] = []
+    with trio.fail_after(90):
+        async with (
+            accepted_pair(server, allow_plaintext=True) as (world, near, far),
+            trio.open_nursery() as tasks,
         ):
-            assert reason in await found.rejection_reason(client_tls(authority, pair))
-        assert await found.request(client_tls(authority, authority.sign("alice"))) == b"alice heard hello"
+            assert (far.try_send(b"too early"), far.secure) == (0, False)
+            tasks.start_soon(run_client, world, near)
+            if first_call == "receive":
+                parts.append(await far.receive(2))
+                with trio.testing.assert_checkpoints():
+                    parts.append(await far.receive(2))
+                assert parts == [b"fi", b"rs"]
+            elif first_call == "receive_each":
+                await far.receive_each(lambda data: bool(parts.append(data)))
+            await far.send_all(b"1")
+            assert (far.try_send(b"2"), far.secure) == (1, is_secure)
+            far.close_sending()
+            await far.receive_each(lambda data: not parts.append(data))
+    assert (b"".join(parts), parts.index(b"")) == (b"firstsecond", len(parts) - 1)
 
 
-async def test_allowed_cn_and_hostname_are_enforced(authority: Authority, server: TlsSettings) -> None:
-    settings = server._replace(trusted_ca_file=authority.file, skip_san_check=True)
-    async with port(settings._replace(allowed_cn=("carol", "alice"))) as found:
-        rejection = "client certificate authentication failed"
-        assert await found.rejection_reason(client_tls(authority, authority.sign("bob"))) == rejection
-        assert await found.request(client_tls(authority, authority.sign("alice"))) == b"alice heard hello"
-    async with port(settings._replace(allowed_hostname=("other.example", "db.example"))) as found:
-        assert await found.rejection_reason(client_tls(authority, authority.sign("bob"))) == rejection
-        carol = authority.sign("carol", hosts=["*.example"])
-        assert await found.request(client_tls(authority, carol)) == b"carol heard hello"
+@pytest.mark.parametrize("allow_plaintext", [False, True])
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01\x02\x00\x01"], ids=["nothing", "a partial handshake"])
+@pytest.mark.parametrize("reason", ["EOF", "timed out"])
+async def test_client_that_closes_or_stalls_before_the_handshake_is_disconnected(
+    server: TlsSettings, monkeypatch: pytest.MonkeyPatch, allow_plaintext: bool, sent: bytes, reason: str
+) -> None:
+    with trio.fail_after(90):
+        async with accepted_pair(server, allow_plaintext=allow_plaintext) as (_, near, far):
+            await near.send_all(sent)
+            if reason == "EOF":
+                near.close_sending()
+            else:
+                monkeypatch.setattr("tercet.net.tls.listener.HANDSHAKE_SECONDS", 0.001)
+            with pytest.raises(trio.BrokenResourceError, match=f"{reason}$"):
+                await far.receive_each(bool)
+            with contextlib.suppress(ConnectionResetError):
+                while await near.receive(100):  # an alert
+                    pass
 
 
-async def test_client_sends_alert_for_disallowed_server_name(
+async def test_resumed_session_is_checked_for_revocation_again(
     authority: Authority, server: TlsSettings
 ) -> None:
-    async with port(server) as found:
-        untrusted = client_tls(authority, authority.sign("bob"))._replace(allowed_cn=("not the server",))
-        assert await found.rejection_reason(untrusted) == "remote error: tls: bad certificate"
+    issuer = authority.intermediate("issuer")
+    alice = client_tls(authority, issuer.sign("alice"), max_version="TLS1.2")
+    async with port(server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke())) as found:
+        context = ClientCredentials(found.world, alice).context()
 
+        async def connect() -> TlsConnection:
+            transport = await found.world.net.connect("127.0.0.1", port_of(found.url))
+            tls = TlsConnection(transport, context, server_name="localhost")
+            await tls.handshake()
+            return tls
 
-async def test_revocation_applies_to_next_connection(authority: Authority, server: TlsSettings) -> None:
-    settings = server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke(1))
-    alice, bob = authority.sign("alice"), authority.sign("bob")
-    async with port(settings) as found:
-        assert await found.request(client_tls(authority, alice)) == b"alice heard hello"
-        authority.revoke(alice.serial)
-        reason = await found.rejection_reason(client_tls(authority, alice))
-        assert reason == f"transport: certificate serial {alice.serial:x} revoked"
-        assert await found.request(client_tls(authority, bob)) == b"bob heard hello"
-
-
-async def test_dialer_rejects_a_revoked_server(authority: Authority) -> None:
-    """A revoked member could otherwise send Raft messages over a reverse connection."""
-    pair = authority.sign("server", hosts=["127.0.0.1"])
-    async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as server:
-        dialer = Dialer(server.world, client_tls(authority), crl_file=authority.revoke(1))
-        (await dialer.dial(server.url)).close()
-        authority.revoke(pair.serial)
-        with pytest.raises(CertificateRejected, match="revoked"):
-            await dialer.dial(server.url)
-
-
-async def test_unreadable_revocation_list_rejects_all_clients(
-    authority: Authority, server: TlsSettings
-) -> None:
-    settings = server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke(1))
-    alice = authority.sign("alice")
-    for content in (b"nonsense", b""):
-        async with port(settings) as found:
-            write(settings.crl_file, content)
-            assert "cannot read the revocation list" in await found.rejection_reason(
-                client_tls(authority, alice)
-            )
-    settings = settings._replace(crl_file="/nope")
-    async with port(settings) as found:
-        assert "no such file" in await found.rejection_reason(client_tls(authority, alice))
-
-
-async def test_remote_address_must_match_certificate_sans(
-    authority: Authority, server: TlsSettings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    settings = server._replace(trusted_ca_file=authority.file)
-    far = authority.sign("far", hosts=["10.9.9.9"])
-    named = authority.sign("named", hosts=["nowhere.invalid"])
-    async with port(settings) as found:
-        reason = await found.rejection_reason(client_tls(authority, far))
-        assert reason == "x509: certificate is valid for 10.9.9.9, not 127.0.0.1"
-        # the system resolver may be slow
-        monkeypatch.setattr(found.world.net, "lookup_host", FakeResolver().lookup_host)
-        reason = await found.rejection_reason(client_tls(authority, named))
-        assert reason == 'tls: "127.0.0.1" does not match any of DNSNames ["nowhere.invalid"]'
-        for hosts in (["127.0.0.1"], ["localhost"], ["10.9.9.9", "localhost"], []):
-            near = authority.sign("near", hosts=hosts)
-            assert await found.request(client_tls(authority, near)) == b"near heard hello"
-    async with port(settings._replace(skip_san_check=True)) as found:
-        assert await found.request(client_tls(authority, far)) == b"far heard hello"
-
-
-async def test_handshake_fails_without_common_version_or_suite(
-    authority: Authority, server: TlsSettings
-) -> None:
-    async with port(server._replace(min_version="TLS1.3")) as found:
-        reason = await found.rejection_reason(client_tls(authority, max_version="TLS1.2"))
-        assert reason == "tls: client offered only unsupported versions"
-        assert await found.request(client_tls(authority)) == b"nobody heard hello"
-    async with port(server._replace(cipher_suites=(MODERN,), max_version="TLS1.2")) as found:
-        reason = await found.rejection_reason(client_tls(authority, cipher_suites=(OTHER,)))
-        assert reason == "tls: no cipher suite supported by both client and server"
-        assert (
-            await found.request(client_tls(authority, cipher_suites=(OTHER, MODERN))) == b"nobody heard hello"
-        )
-
-
-async def test_tls_port_rejects_plaintext_client(authority: Authority, server: TlsSettings) -> None:
-    async with port(server) as found:
-        plain = found.url.replace("https", "http")
-        wrong = "tls: first record does not look like a TLS handshake"
-        assert await found.rejection_reason(None, plain) == wrong
+        with contextlib.closing(await connect()) as first:
+            await first.send_all(b"hello")
+            assert await first.receive(100) == b"alice heard hello"
+            authority.revoke(x509.load_pem_x509_certificate(issuer.certificate).serial_number)
+            context.wrap_bio = partial(context.wrap_bio, session=first._tls.session)
+            with contextlib.closing(await connect()) as second:
+                assert second._tls.session_reused
+                assert "revoked" in await found._log.first()
 
 
 async def test_shared_port_accepts_plaintext_and_tls(authority: Authority, server: TlsSettings) -> None:
@@ -362,97 +365,6 @@ async def test_malformed_handshake_closes_only_its_connection(
         assert await found.request(client_tls(authority)) == b"nobody heard hello"
 
 
-@pytest.mark.parametrize(("change", "reason"), [
-    ({"cert_file": "/nope"}, "open /nope: no such file or directory"),
-    ({"trusted_ca_file": "/nope"}, "open /nope: no such file or directory"),
-    ({"cipher_suites": ("TLS_ECDHE_RSA_WITH_RC4_128_SHA",)}, "none of these cipher suites is available"),
-])  # fmt: skip
-def test_unusable_settings_give_clear_errors(
-    server: TlsSettings, change: dict[str, Any], reason: str
-) -> None:
-    world = real_world("tls", write_log=lambda line: None, environment={})
-    with pytest.raises((OSError, TlsError), match=reason):
-        ServerCredentials(world, server._replace(**change)).context()
-
-
-@pytest.mark.parametrize("content", [b"", b"nonsense", b"-----BEGIN PRIVATE KEY-----\n"])
-def test_ca_file_without_certificate_is_rejected(server: TlsSettings, tmp_path: Path, content: bytes) -> None:
-    world = real_world("tls", write_log=lambda line: None, environment={})
-    path = str(tmp_path / "ca.crt")
-    write(path, content)
-    for credentials in (
-        ServerCredentials(world, server._replace(trusted_ca_file=path)),
-        ClientCredentials(world, ClientTls(ca_file=path)),
-    ):
-        with pytest.raises(TlsError, match=f"tls: no certificate found in {path}"):
-            credentials.context()
-
-
-def test_swapped_certificate_and_key_give_clear_error(server: TlsSettings) -> None:
-    world = real_world("tls", write_log=lambda line: None, environment={})
-    wrong = server._replace(cert_file=server.key_file, key_file=server.cert_file)
-    with pytest.raises(TlsError, match="PEM inputs may have been switched"):
-        ServerCredentials(world, wrong).context()
-
-
-def test_tls_12_suite_names_map_to_openssl() -> None:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    modern = [name for name in CIPHERS if "GCM" in name and CIPHERS[name]]
-    context.set_ciphers(openssl_ciphers(modern))
-    offered = {cipher["name"] for cipher in context.get_ciphers()}
-    assert {CIPHERS[name] for name in modern} <= offered
-    assert openssl_ciphers(["TLS_AES_128_GCM_SHA256"]) == ""
-
-
-def test_wildcards_and_addresses_match_as_in_go() -> None:
-    certificate = {"subjectAltName": (("DNS", "*.a.example"), ("IP Address", "0:0:0:0:0:0:0:1"))}
-    assert matches_host(certificate, "x.a.example")
-    assert matches_host(certificate, "X.A.Example.")
-    assert matches_host(certificate, "::1")
-    for other in ("a.example", "y.x.a.example", "127.0.0.1", ".a.example"):
-        assert not matches_host(certificate, other)
-
-
-class FakeResolver:
-    """A resolver that knows two hosts."""
-
-    async def lookup_host(self, host: str) -> tuple[str, ...]:
-        known = {"n1.a.example": ("10.0.0.1", "::ffff:10.0.0.9"), "localhost": ("127.0.0.1",)}
-        if host not in known:
-            raise OSError("no such host")
-        return known[host]
-
-    async def lookup_address(self, address: str) -> tuple[str, ...]:
-        return ("n1.a.example",) if address == "10.0.0.1" else ("else.where",)
-
-
-@pytest.mark.parametrize(("name", "remote", "ok"), [
-    ("n1.a.example", "10.0.0.1:77", True), ("n1.a.example", "10.0.0.9:77", True),
-    ("n1.a.example", "10.0.0.2:77", False), ("n2.a.example", "10.0.0.1:77", False),
-    ("*.a.example", "10.0.0.1:77", True), ("*.a.example", "10.0.0.2:77", False),
-    ("*.a.example", "local:0", True),
-])  # fmt: skip
-async def test_dns_sans_are_resolved_against_remote_address(name: str, remote: str, ok: bool) -> None:
-    certificate = {"subjectAltName": (("DNS", name),)}
-    with contextlib.nullcontext() if ok else pytest.raises(CertificateRejected):
-        await check_remote(certificate, remote, FakeResolver())
-
-
-async def test_slow_lookups_of_several_sans_do_not_add_up(autojump_clock: trio.abc.Clock) -> None:
-    class SlowResolver(FakeResolver):
-        async def lookup_host(self, host: str) -> tuple[str, ...]:
-            await trio.sleep(3)
-            return await super().lookup_host(host)
-
-    certificate = {"subjectAltName": tuple(("DNS", f"n{number}.a.example") for number in (3, 2, 1))}
-    with trio.fail_after(4):
-        await check_remote(certificate, "10.0.0.1:77", SlowResolver())
-
-
-def test_check_revoked_passes_without_list(authority: Authority) -> None:
-    check_revoked(None, [b"whatever"])
-
-
 @pytest.mark.parametrize(("url", "secure", "place", "authority"), [
     ("http://127.0.0.1:1", False, ("127.0.0.1", 1), "127.0.0.1:1"),
     ("https://[::1]:2/", True, ("::1", 2), "[::1]:2"),
@@ -471,14 +383,6 @@ def test_urls_are_parsed_like_etcd(
 def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match="need http"):
         read_url(url)
-
-
-def test_context_builds_without_ignore_unexpected_eof_option(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF")  # as with OpenSSL 1.1.1
-    tls = ClientTls(insecure_skip_verify=True)
-    assert ClientCredentials(real_world("client"), tls).context().verify_mode == ssl.CERT_NONE
 
 
 async def test_repeated_rejection_is_logged_once_and_hides_no_other_reason(

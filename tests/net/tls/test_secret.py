@@ -22,8 +22,9 @@ from tercet.net.real.client_world import client_world
 from tercet.net.tls import commands
 from tercet.net.tls.context import ClientCredentials, ServerCredentials, peer_client_tls
 from tercet.net.tls.directory import client_tls
-from tercet.net.tls.secret import find_secret
+from tercet.net.tls.secret import certificate_user, find_secret
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings
+from tercet.net.tls.verify import common_name_in
 
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, free_ports
 
@@ -70,7 +71,7 @@ def test_key_of_the_ca_is_pinned():
     "content",
     [
         f"{OLD},{NEW}", f"{OLD}, {NEW}\n", f"\ufeff{OLD}\r\n{NEW}\r\n\r\n", f" {OLD.upper()}\t{NEW},",
-        f"{OLD},{NEW},{OLD}",
+        ",".join([OLD, NEW] * 4), f"{OLD} {NEW}".ljust(4096),
     ],
 )  # fmt: skip
 def test_every_source_accepts_a_list_as_people_save_it(content):
@@ -96,7 +97,10 @@ def test_argument_replaces_the_environment():
     [
         ({"TERCET_SECRET": ""}, "TERCET_SECRET is empty"),
         ({"TERCET_SECRET": "hunter2-is-my-passphrase"}, "has other characters.*'tercet secret'"),
-        ({"TERCET_SECRET": OLD[:-1]}, "must have 64 hexadecimal digits, but has 63"),
+        ({"TERCET_SECRET": f"'{OLD}'"}, "remove the quotes"),
+        ({"TERCET_SECRET": f"export SECRET={OLD}"}, "must have only the secret"),
+        ({"TERCET_SECRET_FILE": "path"}, "has other characters"),
+        ({"TERCET_SECRET": OLD[:-1]}, "^TERCET_SECRET must have 64 hexadecimal digits, but has 63"),
         ({"TERCET_SECRET": OLD + NEW}, "but has 128"),
         ({"TERCET_SECRET": f"{OLD},{NEW[1:]}"}, "entry 2 of TERCET_SECRET"),
         ({"TERCET_SECRET": f'"{OLD}"'}, "remove the quotes"),
@@ -114,6 +118,7 @@ def test_argument_replaces_the_environment():
 )
 def test_invalid_secret_is_rejected_without_being_quoted(environment, cause):
     Path("empty").write_text("\n")
+    Path("path").write_text("/run/hunter2")
     Path("utf-16").write_text(OLD, encoding="utf-16")
     with pytest.raises(TlsError, match=cause) as raised:
         find_secret(environment)
@@ -275,6 +280,16 @@ def test_name_that_no_certificate_holds_needs_a_password():
     with pytest.raises(ValueError, match="needs a password"):
         tercet.connect(secret=OLD, user="u" * 65)
     tercet.connect(secret=OLD, user="u" * 65, password="p")
+    tercet.connect(secret=OLD, user="u" * 64)
+
+
+@pytest.mark.parametrize(
+    ("user", "password", "name"), [("", "", "root"), ("ann", "", "ann"), ("ann", "p", ""), ("", "p", "")]
+)
+def test_certificate_names_the_user_only_without_a_password(user, password, name):
+    tls = find_secret({}, OLD).client_tls(certificate_user(user, password))
+    assert tls.files.reload() == ""
+    assert common_name_in(tls.files.read(tls.cert_file)) == name
 
 
 # Mismatches.
@@ -350,9 +365,27 @@ def test_export_names_what_a_rotation_ends_and_renews_the_browsers_file(monkeypa
     for_browser = Path("certs/app.p12").read_bytes()
     monkeypatch.setenv("TERCET_SECRET", f"{NEW},{OLD}")
     renewed = export("--client app --renew")
-    assert renewed.exit_code == 0 and "ops.crt is from an earlier secret" in renewed.output
+    assert renewed.exit_code == 0 and "ops.crt is from an earlier secret" in renewed.stderr
     assert Path("certs/app.p12").read_bytes() != for_browser
     assert export("--client ops").exit_code == 1
+
+
+def test_export_creates_its_directory_and_names_no_key_of_the_ca(monkeypatch):
+    monkeypatch.setenv("TERCET_SECRET", OLD)
+    previous = os.umask(0)
+    try:
+        result = export("--client root --out new/certs")
+    finally:
+        os.umask(previous)
+    assert "new/certs/ca.crt  " in result.stdout and "ca.key" not in result.stdout and not result.stderr
+    assert os.stat("new/certs/ca.crt").st_mode & 0o777 == 0o644
+
+
+def test_export_does_not_complete_a_key_of_another_ca(monkeypatch):
+    monkeypatch.setenv("TERCET_SECRET", OLD)
+    Path("ca.key").touch()
+    assert "has another CA" in export("--client root --out .").output
+    assert os.listdir() == ["ca.key"]
 
 
 @pytest.mark.parametrize("other", ["with its key", "without its key", "another secret", "a bundle", "text"])
