@@ -234,6 +234,15 @@ def test_reads_are_checked_like_writes(key: bytes, end: bytes, error: RpcError |
     assert error_of(require_txn(auth, Identity("alice", auth.revision), read_only, machine.lessor)) == error
 
 
+def test_readable_intervals_are_merged_and_unbounded_for_root_or_without_auth() -> None:
+    auth = AuthMachine().machine.auth
+    assert auth.readable("alice") == [(b"a", b"e"), (b"t", b"u")]
+    assert auth.readable("bob") == auth.readable("mallory") == []
+    assert auth.readable("root") == [(b"", None)]
+    auth.disable()
+    assert auth.readable("mallory") == [(b"", None)]
+
+
 def test_wrap_and_unwrap_round_trip() -> None:
     caller = Identity("jürgen", 2**64 - 1)
     assert unwrap(wrap(caller, 3, b"payload")) == (caller, 3, b"payload")

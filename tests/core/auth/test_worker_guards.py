@@ -12,7 +12,7 @@ from tercet.core import rpc_errors
 from tercet.core.apply_version import GUARDED_WORKERS
 from tercet.core.group import Group
 from tercet.core.lease import workers as workers_module
-from tercet.core.lease.workers import guard_keys
+from tercet.core.lease.workers import Join, guard_keys
 from tercet.core.machine import Command, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
@@ -55,6 +55,24 @@ def test_expired_lease_cannot_be_granted_again_while_its_worker_is_stored() -> N
     assert member.apply(Command.LEASE_GRANT, grant).error == rpc_errors.LEASE_EXISTS
     revocation = rpc.LeaseRevokeRequest(ID=LIVE)
     assert member.apply(Command.LEASE_REVOKE, revocation, "alice").error == rpc_errors.LEASE_NOT_FOUND
+
+
+@pytest.mark.parametrize(("lease", "key", "is_allowed"), [
+    (LIVE, GUARD_KEY, True), (LIVE, b"other", False), (IMPORTED, b"other", True),
+    (5, GUARD_KEY, False), (99, GUARD_KEY, False),  # a lease with a key, and an unknown one
+])  # fmt: skip
+def test_worker_joins_only_with_a_lease_that_has_no_other_use(
+    lease: int, key: bytes, is_allowed: bool
+) -> None:
+    machine = with_workers().machine
+    assert Join(lease, key).is_allowed(machine.lessor, machine.guarded_groups) == is_allowed
+
+
+@pytest.mark.parametrize("row", [b"", msgspec.msgpack.encode([1])])
+def test_worker_with_a_short_or_malformed_row_has_a_guard_key(row: bytes) -> None:
+    groups = {name: Group(writes.put) for name, writes in worker_rows(live=LIVE, imported=IMPORTED).items()}
+    groups["queue.jobs:workers"] = Group(dict.fromkeys(groups["queue.jobs:workers"], row))
+    assert list(guard_keys(groups, [LIVE])) == [GUARD_KEY]
 
 
 @pytest.mark.parametrize("stamp", [0, 1])

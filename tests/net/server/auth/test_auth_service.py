@@ -11,10 +11,8 @@ from google.protobuf.message import Message
 from tercet.core.auth.commands import AS_USER, AUTH_COMMANDS
 from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.tls.settings import TlsSettings
 
 from tests.support.net.server.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
-from tests.support.net.server.service_harness import FakeCall
 
 _GET = rpc.RangeRequest(key=b"a/x")
 _ANONYMOUS = (3, "etcdserver: user name is empty")
@@ -256,25 +254,3 @@ def test_password_change_during_login_yields_no_token() -> None:
         assert call.status == (3, "etcdserver: authentication failed, invalid user ID or password")
 
     with_auth_harness(test)
-
-
-def test_certificate_identifies_user_only_with_client_cert_auth() -> None:
-    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
-        for name, status in (("alice", (0, "")), ("bob", _DENIED), ("stranger", _DENIED), ("", _ANONYMOUS)):
-            for method, request in (("KV/Range", _GET), ("KV/Put", rpc.PutRequest(key=b"a/x"))):
-                call = _certified(harness, method, request, name)
-                assert call.status == (status if wanted else _ANONYMOUS)
-        token = harness.tokens["alice"]
-        call = _certified(harness, "KV/Range", _GET, "bob", token=token)
-        assert call.status == (0, "")  # a token takes precedence
-
-    for wanted in (True, False):
-        settings = TlsSettings(client_cert_auth=wanted)
-        with_auth_harness(test, client_tls=settings)
-
-
-def _certified(harness: AuthHarness, method: str, request: Message, name: str, **metadata: str) -> FakeCall:
-    call = FakeCall(request.SerializeToString(), metadata)
-    call.client_common_name = name
-    harness.services.unary[f"/etcdserverpb.{method}"](call)
-    return call

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from pathlib import Path
 
 import jwt
 import pytest
@@ -18,6 +20,7 @@ from tercet.net.server.auth.tokens import parse_options
 from tercet.net.world import World
 
 from tests.support.net.server.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.tls.certificates import Authority
 from tests.support.simulated_host import run_in_world
 
 Keys = tuple[bytes, bytes]  # public, private
@@ -39,7 +42,6 @@ def keys() -> dict[str, Keys]:
     rsa_key = _pem(rsa.generate_private_key(65537, 2048))
     return {
         "RS256": rsa_key, "PS256": rsa_key, "RS512": rsa_key,
-        "other RSA": _pem(rsa.generate_private_key(65537, 2048)),
         "ES256": _pem(ec.generate_private_key(ec.SECP256R1())),
         "ES384": _pem(ec.generate_private_key(ec.SECP384R1())),
         "EdDSA": _pem(ed25519.Ed25519PrivateKey.generate()),
@@ -59,7 +61,6 @@ def _tokens(
     return JwtTokens({"sign-method": method, **named, **options}, files.__getitem__, wall)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("method", ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA", "HS256"])
 def test_token_is_valid_until_it_expires(keys: dict[str, Keys], method: str) -> None:
     now = [1000.0]
@@ -68,8 +69,10 @@ def test_token_is_valid_until_it_expires(keys: dict[str, Keys], method: str) -> 
     assert jwt.get_unverified_header(token)["alg"] == method
     for now[0] in (1000.0, 1089.0, 1089.5):
         assert tokens.look_up(token) == Identity("alice", 7)
+    assert tokens.owner(token) == "alice"
     now[0] = 1090.0
     assert tokens.look_up(token) is None
+    assert tokens.owner(token) == ""
     assert tokens.look_up(token[:-4] + "AAAA") is None
 
 
@@ -83,28 +86,44 @@ def test_public_key_verifies_but_cannot_sign(keys: dict[str, Keys]) -> None:
         checker.issue("", "", "alice", 7)
 
 
-@pytest.mark.costly
 def test_forged_and_malformed_tokens_are_rejected(keys: dict[str, Keys]) -> None:
-    tokens = _tokens(keys["RS256"], "RS256")
+    tokens = _tokens(keys["RS256"], "RS256", only="pub-key")
     claims = {"username": "root", "revision": 7, "exp": 2000}
-    public, private = keys["RS256"]
+    private = serialization.load_pem_private_key(keys["RS256"][1], None, unsafe_skip_rsa_key_validation=True)
     forged = [
-        _tokens(keys["other RSA"], "RS256").issue("", "", "root", 7),
+        jwt.encode(claims, rsa.generate_private_key(65537, 2048), algorithm="RS256"),
         jwt.encode(claims, private, algorithm="RS512"),
         jwt.encode(claims, private, algorithm="PS256"),
         jwt.encode(claims, "", algorithm="none"),
         jwt.encode({"username": "root", "exp": 2000}, private, algorithm="RS256"),
         jwt.encode({"revision": 7, "exp": 2000}, private, algorithm="RS256"),
         jwt.encode({"username": "root", "revision": 7}, private, algorithm="RS256"),
-        jwt.encode({**claims, "revision": 0}, private, algorithm="RS256"),
-        jwt.encode({**claims, "revision": "7"}, private, algorithm="RS256"),
+        *(
+            jwt.encode({**claims, "revision": revision}, private, algorithm="RS256")
+            for revision in (0, -1, 2**64, "7", True)
+        ),
+        jwt.encode({**claims, "exp": math.inf}, private, algorithm="RS256"),
         jwt.encode({**claims, "username": 7}, private, algorithm="RS256"),
         jwt.encode({**claims, "exp": 999}, private, algorithm="RS256"),
         "", "x", "a.b.c", "letters.5", "é",
     ]  # fmt: skip
     assert [token for token in forged if tokens.look_up(token) is not None] == []
-    assert tokens.look_up(jwt.encode(claims, private, algorithm="RS256")) == Identity("root", 7)
-    assert public in keys["RS256"]
+    for revision in (1, 2**64 - 1):
+        token = jwt.encode({**claims, "revision": revision}, private, algorithm="RS256")
+        assert tokens.look_up(token) == Identity("root", revision)
+
+
+def test_certificate_can_supply_the_public_key(tmp_path: Path) -> None:
+    pair = Authority(tmp_path).sign("tokens")
+    token = _tokens((pair.certificate, pair.key), "ES256").issue("", "", "alice", 7)
+    assert _tokens((pair.certificate, b""), "ES256", only="pub-key").look_up(token) == Identity("alice", 7)
+
+
+def test_cache_of_verified_tokens_is_bounded(keys: dict[str, Keys]) -> None:
+    tokens = _tokens(keys["HS256"], "HS256")
+    issued = [tokens.issue("", "", "alice", revision) for revision in range(1, 1003)]
+    assert all(map(tokens.look_up, issued))
+    assert [token for token in issued if tokens.owner(token)] == issued[1000:]
 
 
 @pytest.mark.parametrize(

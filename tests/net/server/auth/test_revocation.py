@@ -50,7 +50,6 @@ async def _make_alice_root(harness: AuthHarness) -> None:
     await _as_root(harness, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="root"))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("revocation", [*_REVOCATIONS, "UserChangePassword"])
 @pytest.mark.parametrize(("method", "message"), [
     ("KV/Range", _RANGE),
@@ -107,7 +106,6 @@ def test_anonymous_read_is_denied_if_auth_is_enabled_while_it_is_queued(
     with_auth_harness(test)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("revocation", _REVOCATIONS)
 @pytest.mark.parametrize(("path", "message"), [
     ("/v3electionpb.Election/Observe", electionpb.LeaderRequest(name=b"a")),

@@ -96,7 +96,9 @@ def test_unseeded_real_world_uses_system_randomness_for_secrets() -> None:
     assert seeded.stream(purpose).random() == again.stream(purpose).random()
 
 
-@pytest.mark.parametrize("password", ["x", "", "x" * 72, "x" * 100, "ü" * 36, "nul\0nul", "\N{SNOWMAN}"])
+@pytest.mark.parametrize(
+    "password", ["x", "", "x" * 71, "x" * 72, "x" * 100, "ü" * 36, "nul\0nul", "\N{SNOWMAN}"]
+)
 def test_password_matches_only_its_own_hash(password: str) -> None:
     async def test(world: World) -> None:
         passwords = Passwords(world, 4)
@@ -104,6 +106,7 @@ def test_password_matches_only_its_own_hash(password: str) -> None:
         assert hashed.startswith(b"$2a$04$") and len(hashed) == 60
         assert await passwords.matches(password, hashed)
         assert not await passwords.matches("y" + password, hashed)
+        assert await passwords.matches(password + "y", hashed) == (len(password.encode()) >= 72)
         assert not await passwords.matches(password, b"")
         assert not await passwords.matches(password, b"no hash")
         assert await passwords.hash(password) != await passwords.hash(password)
