@@ -32,7 +32,7 @@ from tests.support.net.client.fence_rounds import (
     with_rounds,
 )
 from tests.support.net.client.fenced_calls import CALLS, Arguments, Ledger
-from tests.support.net.client.proxy import Request, refuse
+from tests.support.net.client.proxy import Request, forward, refuse
 
 
 def public_functions() -> Iterator[tuple[str, Any]]:
@@ -109,7 +109,10 @@ def test_loss_while_any_request_of_a_call_is_in_flight_fences_it(kind: str) -> N
 
 
 async def reject_batch(request: Request) -> None:
-    request.end(RpcRejected(Status.INVALID_ARGUMENT, "one call of the batch is invalid"))
+    if request.method == "CallMany":
+        request.end(RpcRejected(Status.INVALID_ARGUMENT, "one call of the batch is invalid"))
+    else:
+        await forward(request)
 
 
 async def report_new_leader(request: Request) -> None:
@@ -145,7 +148,9 @@ RETRIES = {
     "types needed": Moment(
         stops=lambda call: [1] if call.is_typed else [], after=fail_each_command(CallFailure.TYPES_NEEDED)
     ),
-    "rejected batch": Moment(stops=lambda call: [1] if call.rpc == "CallMany" else [], after=reject_batch),
+    "rejected batch": Moment(
+        stops=lambda call: [1] if call.rpc == "CallMany" else [], after=reject_batch, is_lasting=True
+    ),
     "leader change": Moment(
         after=report_new_leader, is_unknown=True, meanwhile=lambda rounds: rounds.db.transfer_leadership()
     ),
@@ -181,12 +186,9 @@ class DelayedEntries:
     async def evaluate(self, request: Request) -> None:
         """Forward a request, and return once the leader has evaluated it."""
 
-        async def forward() -> None:
-            request.end(await request.forward(request.respond))
-
         self._is_armed = True
         self._evaluated = trio.Event()
-        self._rounds.nursery.start_soon(forward)
+        self._rounds.nursery.start_soon(forward, request)
         await self._evaluated.wait()
 
     async def propose(self, _: Request) -> None:

@@ -42,6 +42,7 @@ class Moment(NamedTuple):
         stops: Returns the numbers of a row's requests, from 1, at which to try the loss. 0: before the call.
         before: Handles the stopped request before the loss.
         after: Handles it after the loss.
+        is_lasting: ``after`` also handles the call's later requests.
         is_unknown: The client cannot know whether that request was applied.
         is_applied: ``before`` has applied it.
         meanwhile: Runs before the loss, while the calls are stopped.
@@ -50,6 +51,7 @@ class Moment(NamedTuple):
     stops: Callable[[Call], Iterable[int]] = lambda call: [call.requests]
     before: Callable[[Request], Awaitable[object]] = do_nothing
     after: Callable[[Request], Awaitable[None]] = forward
+    is_lasting: bool = False
     is_unknown: bool = False
     is_applied: bool = False
     meanwhile: Callable[[Rounds], Awaitable[object]] = do_nothing
@@ -209,6 +211,8 @@ class Rounds(Proxy):
             return f"has written after it was stopped: {has_written_late}"
         if expected is None and cell.rpcs[call.requests - 1 : call.requests] != [call.rpc]:
             return f"the row does not describe its requests {cell.rpcs}"
+        if call.is_command and self._moment.after is forward and len(cell.rpcs) > 1:
+            return "the leader has not noticed the loss before it evaluated the command"
         return ""
 
     async def _create_old_keys(self, cells: list[Cell]) -> None:
@@ -264,6 +268,7 @@ class Rounds(Proxy):
             if len(cell.rpcs) == cell.stop:
                 await self._moment.before(request)
                 cell.stopped.set()
+            if len(cell.rpcs) == cell.stop or self._moment.is_lasting:
                 handle = self._moment.after
             if len(cell.rpcs) >= cell.stop:  # an early retry or a hedge waits too
                 await self._has_lost.wait()

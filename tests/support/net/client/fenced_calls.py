@@ -148,7 +148,7 @@ async def _unbatched_command(a: Arguments) -> None:
 
 
 async def _batch(a: Arguments) -> None:
-    """Call two methods with ``held``, in one batch with unfenced calls. Those must succeed in any case."""
+    """Call two methods with ``held``, in a batch whose other calls must succeed in any case."""
     errors: list[tercet.TercetError] = []
 
     async def call_fenced(method: Any) -> None:
@@ -157,11 +157,13 @@ async def _batch(a: Arguments) -> None:
         except tercet.TercetError as error:
             errors.append(error)
 
+    key = f"other/{a.tag.replace('.', '/')}"  # a request with the tag would be stopped
+    other_lock = tercet.LockHandle(key.encode(), await a.db.put(key, "", lease=a.lease), a.lease)
     await a.db.call(Ledger.count)  # opens the session
     async with trio.open_nursery() as nursery:
         nursery.start_soon(a.db.call, Ledger.count)  # the batch forms while this call is in flight
         for call in (
-            partial(a.db.call, Ledger.count),
+            partial(a.db.call, Ledger.count, held=other_lock),
             partial(a.db.call, Ledger.record, "unfenced"),
             partial(call_fenced, Ledger.record),
             partial(call_fenced, Ledger.announce),
