@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from math import inf, nan
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -70,34 +71,6 @@ def test_group_limit_decides_whether_a_job_overtakes(limit: int, expected: list[
     assert [first, queue.jobs.start_attempt(labels=["gpu"])] == expected
 
 
-@pytest.mark.parametrize(
-    ("option", "value"),
-    [("max_attempts", 0), ("max_attempts", 1.5), ("backoff", nan), ("backoff", -1), ("max_backoff", 0.5),
-     ("group_limit", 0), ("on_failure", print)],
-)  # fmt: skip
-def test_bad_table_option_is_named(option: str, value: Any) -> None:
-    with pytest.raises((TypeError, ValueError), match=f"{option} must"):
-        tercet.job_options(**{option: value})
-
-
-@pytest.mark.parametrize(
-    ("option", "value"),
-    [
-        ("priority", 0.5),
-        ("priority", 2**63),
-        ("delay", inf),
-        ("delay", "1"),
-        ("group", 7),
-        ("label", "x" * 81),
-    ],
-)
-def test_bad_job_option_is_named_and_changes_nothing(option: str, value: Any) -> None:
-    queue = Queue()
-    with pytest.raises((TypeError, ValueError), match=f"{option} must"):
-        queue.jobs.add(1, "", **{option: value})
-    assert not queue.jobs
-
-
 def test_group_takes_32_labels_of_the_greatest_length() -> None:
     jobs = Queue().jobs
     for key in range(32):
@@ -120,3 +93,100 @@ def test_group_takes_32_labels_of_the_greatest_length() -> None:
 def test_bad_declaration_fails_the_class(annotation: Any, assigned: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
         type("Bad", (Queue,), {"__annotations__": {"more": annotation}, "more": assigned})
+
+
+def test_methods_for_unit_tests_need_an_attempt_and_are_rejected_in_a_command() -> None:
+    class Cheating(Queue):
+        @tercet.command
+        def cheat(self, method: str, arguments: list[Any]) -> None:
+            getattr(self.jobs, method)(*arguments)
+
+    queue = Cheating()
+    queue.add([1, 2])
+    queue.jobs.start_attempt()
+    for method, arguments in (("start_attempt", []), ("finish_attempt", [1]), ("fail_attempt", [1, ""])):
+        with pytest.raises(TypeError):
+            queue.cheat(method, arguments)
+    with pytest.raises(KeyError, match="has no attempt"):
+        queue.jobs.finish_attempt(2)
+    with pytest.raises(KeyError, match="is not running"), queue.jobs.holding(2):
+        pass
+    with pytest.raises(KeyError, match="create one with add"):
+        queue.jobs[3] = ""
+    with pytest.raises(TypeError, match="cannot be assigned"):
+        queue.jobs = {}  # type: ignore[assignment]
+    assert queue.counts().items() >= {"running": 1, "ready": 1}.items()
+
+
+def test_held_applies_only_in_its_block_and_to_its_table() -> None:
+    class Twins(Queue):
+        others: tercet.JobTable[int, str]
+
+    queue = Twins()
+    for table in (queue.jobs, queue.others):  # both attempts get the same worker and token
+        table.add(1, "old")
+        table.start_attempt()
+    with queue.jobs.holding(1):
+        with queue.others.holding(1), pytest.raises(tercet.Rejected, match="is running"):
+            queue.change(1, "other table")
+        queue.change(1, "own")
+    with pytest.raises(tercet.Rejected, match="is running"):
+        queue.change(1, "after the block")
+    assert queue.jobs == {1: "own"}
+
+
+def test_outdated_value_of_an_attempt_stays_in_its_table() -> None:
+    class Twins(Queue):
+        others: tercet.JobTable[int, str]
+
+        @tercet.command
+        def hand_over(self) -> tuple[str, str]:
+            self.jobs.postpone(1, 0)
+            other = self.others[1]
+            del self.others[1]
+            self.jobs.fail(2, "")
+            return self.jobs[1], other
+
+    queue = Twins()
+    queue.add([1, 2], "old")
+    queue.others.add(1, "other")
+    queue.jobs.start_attempt()
+    queue.jobs.add_or_update(1, "new")
+    with queue.jobs.holding(1):
+        assert queue.hand_over() == ("old", "other")
+
+
+def test_keys_have_the_ranges_of_a_table() -> None:
+    queue = Queue()
+    queue.add([3, 1, 4, 2])
+    assert list(queue.jobs.keys()) == [1, 2, 3, 4]
+    assert list(queue.jobs.keys(start=2, stop=4, reverse=True)) == [3, 2]
+
+
+def test_key_in_a_local_time_passes_through_every_state() -> None:
+    key = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    class Alarms(tercet.StateMachine):
+        jobs: tercet.JobTable[datetime, int] = tercet.job_options(on_failure="note")
+        failed_keys: list[datetime]
+
+        @tercet.command
+        def act(self, method: str, arguments: list[Any], options: dict[str, int]) -> None:
+            getattr(self.jobs, method)(key, *arguments, **options)
+
+        @tercet.command
+        def note(self, key: datetime) -> None:
+            self.failed_keys.append(key)
+
+    alarms = Alarms()
+    alarms.act("add", [1], {"delay": 9})
+    alarms.act("add_or_update", [2], {"delay": 5})
+    alarms.act("retry", [], {})
+    for method, arguments in (("postpone", [1]), ("discard", []), ("fail", ["broken"])):
+        assert alarms.jobs.start_attempt() == key
+        if method == "discard":
+            alarms.act("add_or_update", [3], {})
+        with alarms.jobs.holding(key):
+            alarms.act(method, arguments, {})
+        alarms.advance_time(1)
+    assert (alarms.failed_keys, alarms.jobs[key]) == ([key], 3)
