@@ -97,8 +97,9 @@ def directories():
             yield replace(native, identity=replace(identity, is_restoring=True))
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def starts():
+    """Decide anew for each test, because mutation testing runs only the tests that execute a statement."""
     return [
         (stored, settings, decide_start(stored, settings))
         for stored in directories()

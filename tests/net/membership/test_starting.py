@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
+
 import pytest
 from msgspec.structs import replace
 
@@ -12,12 +14,17 @@ from tercet.core.repair import StoredVoter
 from tercet.core.start import REMOVED, AwaitRestart, Done, Exclude, Rejoin, Settings
 from tercet.core.stored_identity import Cause, Exclusion, Join, Stage
 from tercet.net.common.safeguards import Safeguard
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.config.side_files import PEERS, VOTER, StoredPeers
+from tercet.net.connections.listeners import Listeners
 from tercet.net.membership.bootstrap import AlreadyStarted, BootstrapError
 from tercet.net.membership.exclusion import MemberRemoved
 from tercet.net.membership.lifecycle.start import latest_members
-from tercet.net.membership.starting import raise_for_exit, record_exit, start_settings
+from tercet.net.membership.starting import LoadedMember, Starter, raise_for_exit, record_exit, start_settings
+from tercet.net.real.client_world import client_world
+from tercet.net.tls.settings import TlsSettings
 
+from tests.support.e2e.processes import free_ports
 from tests.support.net.idle_replica import idle_replica
 from tests.support.net.startup.bench import (
     CLUSTER,
@@ -117,6 +124,12 @@ async def test_member_does_not_bootstrap_on_data_that_has_appeared_during_its_wa
     assert isinstance(await bench.wait(), BootstrapError) and "data has appeared" in str(bench.outcome)
 
 
+@on_bench
+async def test_member_does_not_bootstrap_before_its_discovery_has_succeeded(bench):
+    assert not isinstance(await bench.start(discovery=f"{ELSEWHERE}/token", **FLAGS), LoadedMember)
+    assert not bench.directory.has_log()
+
+
 @pytest.mark.parametrize("has_data", [False, True])
 @on_bench
 async def test_loaded_member_has_its_ports_and_its_data_open(bench, has_data):
@@ -128,6 +141,18 @@ async def test_loaded_member_has_its_ports_and_its_data_open(bench, has_data):
         bench.disk.lock(bench.directory.wal_lock)
     await bench.stop()
     bench.disk.lock(bench.directory.wal_lock).release()
+
+
+async def test_start_generates_its_certificate_before_it_listens(tmp_path):
+    world = client_world("test")  # a simulated host generates no certificate
+    client_url, peer_url = (f"https://127.0.0.1:{port}" for port in free_ports(2))
+    config = MemberConfig(
+        data_dir=str(tmp_path), client_tls=TlsSettings(auto=True), wal_segment_bytes=4096,
+        listen_client_urls=(client_url,), listen_peer_urls=(), initial_advertise_peer_urls=(peer_url,),
+    )  # fmt: skip
+    with closing(Listeners(world)) as listeners, ExitStack() as resources:
+        loaded = await Starter(world, config, listeners, has_seen_cluster=False).start(resources)
+    assert world.disk.exists(loaded.config.client_tls.cert_file)
 
 
 # --force-new-cluster.
@@ -153,8 +178,12 @@ async def test_force_flag_takes_effect_only_after_a_start_without_it(bench):
 
 @on_bench
 async def test_force_flag_has_no_effect_while_the_others_have_a_leader(bench):
+    async def querying(inquiry):  # as another member with the flag does
+        assert (await bench.inquire()).member_id == 1
+        return running("b")
+
     await bench.store()
-    bench.respond(running("b"), running("c"))
+    bench.responses = {"b": querying, "c": running("c")}
     loaded = await bench.load(seconds=30, force_new_cluster=True)
     assert len(latest_members(loaded.recovered)) == 3 and loaded.ignored_force_reason
 
@@ -257,16 +286,29 @@ async def test_damaged_node_records_its_request_first_and_moves_its_data_last(be
 
 @pytest.mark.parametrize(
     ("response", "seconds", "reason"),
-    [(running("b", has_removed_sender=True), 0, "it was removed"), (silent, 30, "no leader to replace it")],
+    [(running("b", has_removed_sender=True), 0, "it was removed"), (silent, 60, "no leader to replace it")],
     ids=["removed by an operator", "no leader"],
 )
 @on_bench
 async def test_damaged_node_gives_up_and_keeps_its_data(bench, response, seconds, reason):
     await store_damaged(bench, "header")
     bench.responses["b"] = response
-    assert isinstance(await bench.start(seconds=40), Damaged) and seconds < bench.sim.now < seconds + 1
+    error = await bench.start(seconds=70, election_timeout_ms=2000)
+    assert isinstance(error, Damaged) and seconds < bench.sim.now < seconds + 1
     assert bench.directory.has_log() and bench.directory.read(VOTER) == OWN_VOTER
-    assert reason in "".join(str(line) for line in bench.sim.host("a").lines)
+    assert reason in str(error)
+
+
+@on_bench
+async def test_damaged_node_waits_for_a_slow_peer_with_another_incarnation(bench):
+    async def slow(inquiry):
+        await bench.sim.sleep(3)
+        return running("c", cluster_id=CLUSTER + 1)
+
+    await store_damaged(bench, "header")
+    bench.responses = {"b": running("b"), "c": slow}
+    assert "another incarnation" in str(await bench.start(seconds=5, election_timeout_ms=2000))
+    assert not any(inquiry.url for inquiry in bench.inquiries)
 
 
 @on_bench

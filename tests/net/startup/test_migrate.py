@@ -6,9 +6,11 @@ import pytest
 
 from tercet.core.command import Command
 from tercet.core.etcd import data_dir
+from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.schema import EtcdState
 from tercet.core.etcd.v2_store import apply_v2
 from tercet.core.etcd.wal import MigrationError
+from tercet.core.machine import Machine
 from tercet.core.members import MemberView
 from tercet.core.raft.types import HardState
 from tercet.core.start import Restart, Settings, decide_start
@@ -95,6 +97,29 @@ async def test_newest_snap_file_has_the_v2_keys_that_the_log_lacks(bench):
 
 
 @on_bench
+async def test_restore_by_etcds_tools_has_its_v2_keys_in_the_database(bench):
+    source = Machine()
+    apply_v2(source.v2, V2_PUT)
+    write_etcd_directory(bench.disk, applied=1)
+    bench.disk.write_atomic(
+        "/data/member/snap/db", save(EtcdState(applied_index=1, v2=state_of(source).v2), [])
+    )
+    assert "/key" in (await bench.load(**FLAGS)).recovered.committer.machine.v2.tree.nodes
+
+
+@on_bench
+async def test_wal_directory_may_be_on_another_file_system(bench, monkeypatch):
+    def rename(disk, source, target):
+        assert source.startswith("/wal") == target.startswith("/wal")
+        original(disk, source, target)
+
+    original = type(bench.disk).rename
+    monkeypatch.setattr(type(bench.disk), "rename", rename)
+    write_etcd_directory(bench.disk, applied=1, wal="/wal")
+    await bench.load(wal_dir="/wal", **FLAGS)
+
+
+@on_bench
 async def test_missing_history_of_the_v2_keys_is_logged(bench):
     write_etcd_directory(bench.disk, applied=2, requests=(PUT,), has_founding=False)
     await import_etcd_data(bench.world, "/data")
@@ -104,7 +129,7 @@ async def test_missing_history_of_the_v2_keys_is_logged(bench):
 @on_bench
 async def test_log_that_ends_before_the_database_is_imported_only_for_a_forced_start(bench):
     files = write_etcd_directory(bench.disk, applied=3, requests=(PUT,))
-    assert isinstance(await bench.start(**FLAGS), MigrationError) and "entry 3" in str(bench.outcome)
+    assert isinstance(await bench.start(**FLAGS), MigrationError) and "applied index" in str(bench.outcome)
     assert {path: bench.disk.read(path) for path in files} == files
     assert (await bench.load(force_new_cluster=True, **FLAGS)).recovered.committer.machine.applied_index == 3
 

@@ -69,6 +69,7 @@ async def test_founding_has_the_reported_ids_and_a_random_cluster_id(bench):
     assert dict(first.start.names) == {own_id: "a", 2: "b", 3: "c"} and not first.is_joining
     assert first.start.peer_urls == {member_id: (URLS[name],) for member_id, name in first.start.names}
     assert {member.peers for member in latest_members(first.recovered).all()} == {("a", "b", "c")}
+    assert first.claims == {}  # only a restart confirms its address
     second = await bench.load(data_dir="/second")
     cluster_ids = {loaded.start.identity.cluster_id for loaded in (first, second)}
     hashed = cluster_id(tuple(member_id for member_id, _, _ in bench.config.members()))
@@ -86,8 +87,11 @@ async def test_node_requests_its_join_and_starts_as_a_learner_of_that_incarnatio
         return "not now" if inquiry.url else running("b", members=MEMBERS[1:])
 
     bench.responses["b"] = rejecting
-    assert await bench.start() is None and bench.reason.startswith("not now (there is no data in /data")
+    assert await bench.start(seconds=1) is None and bench.reason.startswith(
+        "not now (there is no data in /data"
+    )
     assert "not now" in (await http_request(bench.dialer, "http://a:2379", "/readyz")).body.decode()
+    assert bench.sim.now < 1.5
     bench.responses["b"] = leader
     loaded = await bench.load(seconds=0.5)
     identity = loaded.start.identity
@@ -98,7 +102,7 @@ async def test_node_requests_its_join_and_starts_as_a_learner_of_that_incarnatio
 
 @on_bench
 async def test_node_takes_its_place_among_the_founders_and_deletes_its_request(bench):
-    await bench.start(seconds=1)
+    await bench.start(seconds=1, peers=URLS | {"A": ELSEWHERE}, **ON_REQUEST)
     bench.disk.write_atomic("/data/found", b"")
     founder = founded_with((await bench.inquire()).member_id)
     bench.respond(founder)
@@ -124,7 +128,9 @@ async def test_node_discards_a_report_from_before_the_inquiry_of_a_new_node(benc
 async def test_empty_node_keeps_its_id_only_at_its_address_and_until_it_has_used_it(bench):
     async def drawn_id(**flags):
         assert await bench.start(seconds=0.2, **flags) is None
-        return (await bench.inquire()).member_id
+        member_id = (await bench.inquire()).member_id
+        assert 0 < member_id < 1 << 63
+        return member_id
 
     first = await drawn_id()
     assert await drawn_id() == first
@@ -188,13 +194,13 @@ async def test_node_neither_founds_with_another_token_nor_joins_it(bench):
     assert not any(inquiry.url for inquiry in bench.inquiries)
 
 
-@pytest.mark.parametrize(("senders", "founds"), [("", False), ("b", False), ("bc", True)])
+@pytest.mark.parametrize(("senders", "founds"), [([], False), ([2, 22], False), ([2, 3], True)])
 @on_bench
 async def test_node_that_cannot_dial_itself_founds_once_all_others_have_reached_it(bench, senders, founds):
     bench.respond(empty("b", peers=MOVED["peers"]), empty("c", peers=MOVED["peers"]))
     await bench.start(seconds=1, **MOVED)
-    for name in senders:
-        await bench.inquire(IDS[name])
+    for sender in senders:
+        await bench.inquire(sender)
     assert isinstance(await bench.wait(), LoadedMember) == founds
 
 
@@ -343,6 +349,7 @@ async def test_data_runs_at_another_address_only_without_the_safeguard(bench):
 async def test_node_stores_its_removal_with_the_reason_of_its_own_incarnation(bench, other, is_no_repair):
     await bench.store()
     bench.respond(running("b", has_removed_sender=True), running("c", **other))
+    bench.disable("stored-diagnosis")  # so that the error cannot come from the record
     assert is_error(await bench.start(**MOVED), MemberRemoved, "permanently removed")
     exclusion = bench.directory.identity().exclusion
     assert (exclusion.member_id, exclusion.cause, exclusion.is_no_repair) == (1, Cause.REMOVED, is_no_repair)
@@ -372,6 +379,15 @@ async def test_old_copy_of_a_moved_member_waits_until_the_move_is_undone(bench):
     assert await bench.start() is None and "stored-diagnosis" in bench.reason
     bench.respond(running("b", members_index=11))
     assert isinstance(await bench.wait(), LoadedMember) and bench.directory.identity().exclusion is None
+
+
+@on_bench
+async def test_old_copy_of_a_moved_member_is_superseded_by_a_recovery(bench):
+    await bench.store()
+    bench.respond(running("b", members=MOVED_MEMBERS, members_index=10))
+    assert await bench.start(seconds=1) is None
+    bench.respond(running("b", claim=SUCCESSOR))
+    assert is_error(await bench.wait(), MemberRemoved, "recovered or restored without it")
 
 
 @on_bench
@@ -462,6 +478,6 @@ async def test_waiting_node_is_alive_but_not_ready_on_each_port_and_admits_no_no
 @on_bench
 async def test_client_port_is_served_only_once_a_start_takes_longer_than_an_ordinary_one(bench):
     bench.responses["c"] = silent
-    await bench.start(seconds=0.1)
+    await bench.start(seconds=0.1, election_timeout_ms=2000)
     await http_request(bench.dialer, "http://a:2379", "/livez")
-    assert 1.9 < bench.sim.now < 2.5
+    assert 4 < bench.sim.now < 4.5
