@@ -20,10 +20,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from tercet.core.wire.peer import MAGIC
 from tercet.net.background.certificate_check import with_checked_files
 from tercet.net.config.command_line import parse
+from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.listeners import Listeners, with_auto_certificates
+from tercet.net.member import run_member
 from tercet.net.real.world import real_world
 from tercet.net.tls import authority as product
 from tercet.net.tls.context import ServerCredentials, peer_client_tls
@@ -31,6 +34,7 @@ from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.secret import MEMBER_NAME, find_secret
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import Listener, World
+from tercet.sim.simulation import Simulation
 
 from tests.support.e2e.processes import TIMEOUT
 from tests.support.net.tls.certificates import Authority
@@ -287,6 +291,48 @@ async def test_automatic_certificate_turns_off_only_the_dialers_check_of_the_cha
 ) -> None:
     async with member_side(side, f"--{{prefix}}auto-tls {check}") as member:
         await member.assert_rejects(name, reason)
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_running_member_greets_no_revoked_peer(tmp_path: Path, is_revoked: bool) -> None:
+    ca = Authority(tmp_path, fixed_size=True)
+    own = ca.sign("n1", hosts=HOSTS)
+    other = ca.sign("n2", hosts=HOSTS)
+    revocations = Path(ca.revoke(other.serial if is_revoked else 1)).read_bytes()
+    files = {"/ca": ca.certificate, "/crl": revocations}
+    files |= {"/n1": own.certificate + own.key, "/n2": other.certificate + other.key}
+    urls = ("https://127.0.0.1:2380",)
+    config = MemberConfig(
+        name="n1", data_dir="/data", seed=1, wal_segment_bytes=65536, listen_peer_urls=urls,
+        initial_advertise_peer_urls=urls, initial_cluster={"n1": urls, "n2": ("https://127.0.0.1:22380",)},
+        peer_tls=TlsSettings("/n1", "/n1", trusted_ca_file="/ca", crl_file="/crl"),
+    )  # fmt: skip
+    outcomes = []
+
+    async def program(world: World) -> None:
+        for path, data in files.items():
+            world.disk.write_atomic(path, data)
+        credentials = ServerCredentials(world, TlsSettings("/n2", "/n2"))
+        listener = TlsListener(world, await world.net.listen("127.0.0.1", 22380), credentials)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_member, world, config)
+            while not outcomes:  # the start sends HTTP requests first
+                with closing(await listener.accept()) as connection:
+                    try:
+                        if (await connection.receive(100)).startswith(MAGIC):
+                            outcomes.append("greeted")
+                    except OSError as problem:
+                        outcomes.append(problem.strerror)
+            nursery.cancel_scope.cancel()
+
+    async def main() -> None:
+        with trio.fail_after(60):
+            await simulation.sim.start("host", program).done.wait()
+
+    simulation = Simulation(1, members=0)
+    simulation.run(main)
+    assert not simulation.sim.failures
+    assert outcomes == ["remote error: tls: bad certificate" if is_revoked else "greeted"]
 
 
 # The CA of a secret or of ``tercet certs``, which distinguishes members from clients.

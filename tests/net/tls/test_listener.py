@@ -280,6 +280,13 @@ async def test_client_that_closes_or_stalls_before_the_handshake_is_disconnected
                     pass
 
 
+async def test_connection_can_be_half_closed_before_its_first_read(server: TlsSettings) -> None:
+    with trio.fail_after(90):
+        async with accepted_pair(server, allow_plaintext=False) as (_, near, far):
+            far.close_sending()
+            assert await near.receive(1) == b""
+
+
 async def test_resumed_session_is_checked_for_revocation_again(
     authority: Authority, server: TlsSettings
 ) -> None:
