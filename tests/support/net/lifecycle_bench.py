@@ -44,6 +44,8 @@ CLUSTER_ID = 9
 CLAIM = Claim(Incarnation(id=1), is_committed=True)
 OTHER_CLAIM = Claim(Incarnation(id=2), is_committed=True)
 NAMES = "abcde"
+#: In seconds. It is not 1, so that a wait in seconds differs from one in peer timeouts.
+PEER_TIMEOUT = 1.25
 
 
 def url_of(node_id: int) -> str:
@@ -77,7 +79,7 @@ class LifecycleBench(Bench):
         urls = (url_of(1),)
         self.config = MemberConfig(
             name="a", data_dir="/data", peers=self.peers, initial_advertise_peer_urls=urls,
-            listen_peer_urls=urls, listen_client_urls=(),
+            listen_peer_urls=urls, listen_client_urls=(), election_timeout_ms=int(1000 * PEER_TIMEOUT),
         )  # fmt: skip
         self.members = self.replica.machine.members
         names = tuple(self.peers)
@@ -205,7 +207,8 @@ class LifecycleBench(Bench):
                 case AppendRequest() if node.log != "hung":
                     index = message.prev_log_index + len(message.entries)
                     reply = AppendReply(**head, success=True, match_index=index, session=message.session)
-                    self.nursery.start_soon(self._receive_after, 1.5 if node.log == "late" else 0, reply)
+                    seconds = 1.5 * PEER_TIMEOUT if node.log == "late" else 0
+                    self.nursery.start_soon(self._receive_after, seconds, reply)
         return []
 
     async def _receive_after(self, seconds: float, message: Message) -> None:

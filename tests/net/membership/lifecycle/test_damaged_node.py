@@ -23,7 +23,15 @@ from tercet.net.membership.exclusion import MemberRemoved
 from tercet.net.membership.lifecycle.repair import Repair, advise_restart, find_obstacle, repair_at_start
 from tercet.net.membership.peer_members import fetch_report
 
-from tests.support.net.lifecycle_bench import CLAIM, OTHER_CLAIM, LifecycleBench, on_bench, run, url_of
+from tests.support.net.lifecycle_bench import (
+    CLAIM,
+    OTHER_CLAIM,
+    PEER_TIMEOUT,
+    LifecycleBench,
+    on_bench,
+    run,
+    url_of,
+)
 
 INTACT = StoredVoter(9, 1, CLAIM.incarnation)
 REQUESTED = replace(INTACT, damage="a bad row", requester_url=url_of(1))
@@ -281,7 +289,7 @@ async def test_request_stays_recorded_unless_the_leader_has_rejected_each_one(
     await bench.follow()
     bench.respond_as_leader = respond
     await start_repair(bench)
-    await trio.sleep(len(script) - 0.5)
+    await trio.sleep((len(script) - 0.5) * PEER_TIMEOUT)
     assert records == [REQUESTED] * len(script)
     assert stored_voter(bench) == (INTACT if set(script) == {"rejects"} else REQUESTED)
     waits = [warning for warning in bench.warnings if "waits for its replacement" in warning]
@@ -338,8 +346,8 @@ def test_damaged_leader_hands_over_to_the_first_intact_voter(states: list[str], 
             node.delay_ms = 60_000 if state == "unfit" else 0
         bench.put(b"key")
         await start_repair(bench)
-        for seconds in (9.5, 2):  # no voter takes over, so the leader tries again after a long pause
-            await trio.sleep(seconds)
+        for timeouts in (9.5, 2):  # no voter takes over, so the leader tries again after a long pause
+            await trio.sleep(timeouts * PEER_TIMEOUT)
             assert [message.to for message in bench.sent.take(TimeoutNow)] == [successor] * bool(successor)
         assert "cannot reach this node" in bench.replica.integrity.obstacle
 

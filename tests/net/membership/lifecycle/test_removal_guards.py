@@ -20,10 +20,19 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.peer import HelloReject, Inquiry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from tests.support.net.lifecycle_bench import OTHER_CLAIM, LifecycleBench, Node, on_bench, run, url_of
+from tests.support.net.lifecycle_bench import (
+    OTHER_CLAIM,
+    PEER_TIMEOUT,
+    LifecycleBench,
+    Node,
+    on_bench,
+    run,
+    url_of,
+)
 
 TARGET = 2  # the voter "b", whose removal is requested
 EMPTY = 7  # an empty node with the name "b"
+ABSENT_SECONDS = ABSENT_TIMEOUTS * PEER_TIMEOUT
 REQUESTERS = ["damaged", "namesake"]
 
 
@@ -36,7 +45,7 @@ async def prepare(bench: LifecycleBench, requester: str) -> int:
         bench.verified_for.add(TARGET)
         return TARGET
     target.report = None
-    target.silent_seconds = ABSENT_TIMEOUTS
+    target.silent_seconds = ABSENT_SECONDS
     peers = bench.peers | {"b": url_of(EMPTY)}
     await bench.add_node(EMPTY, Node(NodeReport("b", peers, url_of(EMPTY), EMPTY)))
     return EMPTY
@@ -97,7 +106,7 @@ async def test_each_request_needs_its_own_new_entry(bench: LifecycleBench, reque
     bench.nodes[3].log = "hung"
     started_at = bench.clock.monotonic()
     assert "no quorum of the other voters" in await request(bench, node_id)
-    assert bench.clock.monotonic() - started_at < 2.5 and not bench.members.removed
+    assert bench.clock.monotonic() - started_at < 2.2 * PEER_TIMEOUT and not bench.members.removed
 
 
 def depose(bench: LifecycleBench) -> None:
@@ -205,8 +214,8 @@ async def test_only_the_removal_of_a_damaged_voter_is_recorded_as_a_repair(
 @pytest.mark.parametrize(
     ("silent_seconds", "changes", "is_absent"),
     [
-        (ABSENT_TIMEOUTS, None, True),
-        (ABSENT_TIMEOUTS - 0.1, None, False),
+        (ABSENT_SECONDS, None, True),
+        (ABSENT_SECONDS - 0.1, None, False),
         (60, {}, False),
         (60, {"is_running": False}, False),
         (60, {"is_damaged": True}, False),
@@ -231,7 +240,7 @@ async def test_namesake_replaces_only_a_silent_voter_that_cannot_return(
     bench.nodes[TARGET].report = None if changes is None else bench.report_of(TARGET, **changes)
     assert bool(await request(bench, EMPTY)) != is_absent
     check_removal(bench, is_absent)
-    assert bool(bench.nodes[TARGET].inquiries) == (silent_seconds >= ABSENT_TIMEOUTS)
+    assert bool(bench.nodes[TARGET].inquiries) == (silent_seconds >= ABSENT_SECONDS)
 
 
 @pytest.mark.parametrize("is_absent", [False, True])

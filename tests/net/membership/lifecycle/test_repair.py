@@ -1,4 +1,4 @@
-"""Each rule of a repair (``core.repair``), on simulated hosts."""
+"""Each rule of a repair (``core.repair``), on simulated hosts. ``test_removal_guards`` has quick tables."""
 
 from __future__ import annotations
 

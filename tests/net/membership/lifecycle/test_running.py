@@ -23,9 +23,17 @@ from tercet.net.membership.bootstrap import BootstrapError
 from tercet.net.membership.exclusion import stored_move
 from tercet.net.membership.lifecycle.inquiries import QUIET_SECONDS
 
-from tests.support.net.lifecycle_bench import CLAIM, OTHER_CLAIM, LifecycleBench, on_bench, run, url_of
+from tests.support.net.lifecycle_bench import (
+    CLAIM,
+    OTHER_CLAIM,
+    PEER_TIMEOUT,
+    LifecycleBench,
+    on_bench,
+    run,
+    url_of,
+)
 
-LEAVE_SECONDS = 14  # two request timeouts
+LEAVE_SECONDS = 15  # two request timeouts
 OWN_REMOVAL = rpc.MemberRemoveRequest(ID=1).SerializeToString()
 
 
@@ -109,7 +117,7 @@ async def test_departure_is_rejected_only_if_no_request_can_have_removed_the_mem
     assert not bench.lifecycle.is_leaving
     if error is None:
         await bench.lifecycle.leave()
-        assert bench.clock.monotonic() - started_at < len(script) / 2
+        assert bench.clock.monotonic() - started_at < len(script) * PEER_TIMEOUT / 2
     else:
         with pytest.raises(error, match="timed out" if "hangs" in script else "is changing") as raised:
             await bench.lifecycle.leave()
@@ -117,19 +125,18 @@ async def test_departure_is_rejected_only_if_no_request_can_have_removed_the_mem
         assert bench.clock.monotonic() - started_at == pytest.approx(LEAVE_SECONDS, abs=0.1)
     assert has_voter(bench) == (error is not None)
     assert set(bench.leader_calls) == {("member/leave", OWN_REMOVAL)}
-    assert len(bench.leader_calls) <= (1 if "rejects-after-removal" in script else 2 * LEAVE_SECONDS + 1)
+    assert len(bench.leader_calls) <= (
+        1 if "rejects-after-removal" in script else 2 * LEAVE_SECONDS / PEER_TIMEOUT + 1
+    )
 
 
-@pytest.mark.parametrize("voters", [3, 1])
-def test_member_without_a_leader_cannot_leave(voters: int) -> None:
-    async def test(bench: LifecycleBench) -> None:
-        if voters == 1:  # it has missed the removal of the others, or the addition of a voter
-            bench.members.load(bench.members.all()[:1], ())
-        with pytest.raises(Rejected, match="is still a member") as raised:
-            await bench.lifecycle.leave()
-        assert LOST_QUORUM_ADVICE in str(raised.value)
-
-    run(test)
+@pytest.mark.parametrize("applied_voters", [3, 1])
+@on_bench
+async def test_member_without_a_leader_cannot_leave(bench: LifecycleBench, applied_voters: int) -> None:
+    bench.members.load(bench.members.all()[:applied_voters], ())  # it may have missed the addition of others
+    with pytest.raises(Rejected, match="is still a member") as raised:
+        await bench.lifecycle.leave()
+    assert LOST_QUORUM_ADVICE in str(raised.value)
 
 
 @pytest.mark.parametrize("voters", [2, 3])
@@ -153,7 +160,7 @@ def test_only_a_leader_steps_aside_and_only_once(is_leader: bool, voters: int) -
     run(test, voters)
 
 
-@pytest.mark.parametrize(("removed", "seconds"), [((), 0), ((2,), 2)])
+@pytest.mark.parametrize(("removed", "seconds"), [((), 0), ((2,), 2 * PEER_TIMEOUT)])
 def test_last_voter_keeps_its_data_and_waits_for_one_that_has_just_left(
     removed: tuple[int, ...], seconds: float
 ) -> None:
@@ -172,7 +179,7 @@ def test_last_voter_keeps_its_data_and_waits_for_one_that_has_just_left(
 
 def test_last_voter_does_not_stop_after_a_promotion_during_its_wait() -> None:
     async def promote(bench: LifecycleBench) -> None:
-        await trio.sleep(1.9)
+        await trio.sleep(1.9 * PEER_TIMEOUT)
         bench.members.load([*bench.members.all(), MemberView(3, "c", (url_of(3),), peers=("x",))], (2,))
 
     async def test(bench: LifecycleBench) -> None:
