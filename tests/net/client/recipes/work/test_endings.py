@@ -60,6 +60,11 @@ class Run:
         self.attempts: dict[int, list[int]] = defaultdict(list)  # by key
         self.may_end = trio.Event()
 
+    @property
+    def lease(self) -> int:
+        """The first lease of the first worker."""
+        return self.requests.sent[0].lease
+
     def keys(self, *outcomes: str) -> list[int]:
         return [key for key, outcome in enumerate(self.outcomes) if outcome in outcomes]
 
@@ -104,7 +109,7 @@ class Run:
                 with world.crash(world.members[0]):
                     await trio.sleep(TTL + 1)
             elif release_reports is not None:
-                await db._client.lease_revoke(requests.sent[0].lease)
+                await db._client.lease_revoke(self.lease)
                 await wait_for_counts(db, workers=0)
                 release_reports()
             if not ending.startswith("leaves"):
@@ -116,6 +121,9 @@ class Run:
         db = self.db
         await wait_for_counts(db, 0, workers=0, running=0)
         self.requests.faults.clear()
+        if ending not in ("reports first", "is removed"):  # a worker that leaves wants no further jobs
+            _, *later = (report for report in self.requests.of("report") if report.lease == self.lease)
+            assert {report.arguments[0] for report in later} == {0}
         async with db.work(Jobs.jobs, self.task, slots=len(self.outcomes)):
             await wait_for_counts(db, jobs=1, failed=1)
         expected = REPORTED | SELF_ENDED | (AFTER_REMOVAL if ending == "is removed" else {})

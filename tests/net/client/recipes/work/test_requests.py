@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from itertools import pairwise
 from typing import Any
 from unittest.mock import Mock
@@ -107,6 +107,9 @@ def test_worker_finishes_its_job_after_errors_and_keeps_its_lease_if_they_can_pa
             await wait_for_counts(bench.db, jobs=0)
         assert bench.starts == [(1, attempt) for attempt in attempts]
         assert (bench.lease_count() > 1) == (error == "denied")
+        if kind != "report":
+            departures = [report.lease for report in bench.requests.of("report") if report.arguments[2]]
+            assert len(departures) == len(set(departures))
 
     bench.run(scenario)
     assert warning in bench.log.messages[0] if warning else not bench.log.messages
@@ -252,6 +255,18 @@ def test_idle_worker_only_polls_twice_within_its_ttl_and_its_timeout(
     bench.run(scenario, timeout=timeout)
 
 
+def test_worker_with_a_running_and_a_cancelled_task_polls_as_rarely_as_an_idle_one(bench: Bench) -> None:
+    async def scenario() -> None:
+        await bench.db.call(Queue.add, [1, 2], "slow cleanup")
+        async with bench.work(ttl=30):
+            await until(lambda: bench.starts)
+            await bench.db.call(Queue.cancel, 1)
+            await trio.sleep(0.5)
+            assert len(bench.requests.of("poll")) < 6
+
+    bench.run(scenario)
+
+
 def test_lingering_task_gives_up_its_slot_after_a_second_and_until_it_ends(bench: Bench) -> None:
     async def scenario() -> None:
         await bench.db.call(Queue.add, [1], "lingers")
@@ -283,13 +298,45 @@ def test_slow_cleanup_keeps_its_job_for_one_ttl_and_then_only_its_slot(bench: Be
     bench.run(scenario)
 
 
-@pytest.mark.parametrize("grace", [0, 30])
+def test_fetched_job_does_not_start_while_the_tasks_of_an_ended_lease_clean_up(bench: Bench) -> None:
+    async def deny_after_fetch(send: Send) -> Any:
+        bench.requests.fail("poll", ERRORS["denied"])
+        return await send()
+
+    async def scenario() -> None:
+        await bench.db.call(Queue.add, [1], "slow cleanup")
+        await bench.db.call(Queue.add, [2], "lingers")
+        async with bench.work():
+            await wait_for_counts(bench.db, jobs=1)
+            bench.requests.faults["fetch"] = deny_after_fetch
+            await bench.db.call(Queue.add, [3])
+            await trio.sleep(1)
+            assert "poll" in bench.requests.faults and sorted(bench.starts) == [(1, 1), (2, 1)]
+
+    bench.run(scenario)
+
+
+def test_stopping_worker_that_loses_its_lease_does_not_join_again(bench: Bench) -> None:
+    async def scenario() -> None:
+        await bench.db.call(Queue.add, [1], "slow cleanup")
+        async with bench.work():
+            await until(lambda: bench.starts)
+            bench.requests.fail("poll", ERRORS["denied"])
+        assert bench.lease_count() == 1 and "joins again" not in bench.log.text
+
+    bench.run(scenario)
+
+
+@pytest.mark.parametrize(("grace", "has_failed"), [(0, False), (30, False), (30, True)])
 def test_stopping_worker_takes_no_job_and_keeps_its_lease_until_its_last_task_ends(
-    bench: Bench, grace: float
+    bench: Bench, grace: float, has_failed: bool
 ) -> None:
     async def work() -> None:
-        async with bench.work(grace=grace):
-            await until(lambda: bench.starts)
+        with suppress(EOFError):
+            async with bench.work(grace=grace):
+                await until(lambda: bench.starts)
+                if has_failed:
+                    raise EOFError
 
     async def scenario() -> None:
         await bench.db.call(Queue.add, [1], "slow cleanup")
@@ -302,7 +349,7 @@ def test_stopping_worker_takes_no_job_and_keeps_its_lease_until_its_last_task_en
             await trio.sleep(2 * TTL)
             await wait_for_counts(bench.db, 0, running=1, ready=1, workers=1)
         assert time.monotonic() - started_at < 3 * TTL + 0.5
-        await wait_for_counts(bench.db, 0, jobs=1 if grace else 2, workers=0)
+        await wait_for_counts(bench.db, 0, jobs=1 if grace and not has_failed else 2, workers=0)
 
     bench.run(scenario)
 
@@ -318,6 +365,8 @@ def test_grace_includes_the_reports_of_finished_jobs(bench: Bench) -> None:
         async with trio.open_nursery() as nursery, bench.work(grace=30):
             await until(lambda: bench.starts)
             nursery.start_soon(recover)
+            ended_at = time.monotonic()
+        assert time.monotonic() - ended_at < 10
         await wait_for_counts(bench.db, 0, jobs=0, workers=0)
 
     bench.run(scenario)

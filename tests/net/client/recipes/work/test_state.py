@@ -78,6 +78,22 @@ def test_task_that_lingers_for_a_second_gives_up_its_slot_and_the_next_job() -> 
     assert state.slots(now=11) == 1
 
 
+def test_attempt_that_the_lowered_slots_cannot_start_is_returned() -> None:
+    state = running(1, 2)
+    state.on_polled([2, 3], [], 2, now=10)  # the task of 1 lingers
+    state.on_reported(1, [])
+    assert state.seconds_until_report(now=11) == 0
+    assert state.next_report(now=11) == (1, returned(3))
+
+
+def test_report_is_dropped_once_the_cluster_no_longer_lists_its_attempt() -> None:
+    state = running(1, 2)
+    for token in (1, 2):
+        state.on_task_ended(Report(token, Ending.FINISHED))
+    state.on_polled([2], [], 2, now=0)
+    assert state.next_report(now=0) == (2, [Report(2, Ending.FINISHED)])
+
+
 def test_task_of_a_lost_lease_uses_its_attempt_and_a_slot_of_the_next_lease() -> None:
     state = running(1)
     state.on_polled([1, 2], [], 2, now=0)
@@ -104,6 +120,11 @@ def test_cancelled_attempt_is_reported_only_after_its_task() -> None:
     state = running(1)
     assert state.on_polled([1, 2], [1, 2], 2, now=0) == [1]
     assert state.next_report(now=0) == (2, returned(2))
+    assert state.begin_poll() == ([1, 2], [1, 2])
+    state.abandon_attempts()
+    state.on_reported(*state.next_report(now=0))
+    state.begin_lease(now=0)
+    assert state.begin_poll() == ([], [])
 
 
 def test_response_that_predates_a_report_starts_no_second_task() -> None:

@@ -82,6 +82,7 @@ class Bench:
 
     async def run(self, script: str) -> Report:
         before, _, during = (list(filter(None, part.split(", "))) for part in script.rpartition("starts"))
+        await trio.sleep(1)
         self.state.on_polled([TOKEN], [], 1, now=0)
         self.state.on_fetched("", {TOKEN: Job(5, during, 2, self.lease)}, {})
         self.tasks.start_ready()
@@ -93,14 +94,14 @@ class Bench:
         return report
 
 
-def on_bench(test: Callable[[Bench], Awaitable[None]]) -> None:
+def on_bench(test: Callable[[Bench], Awaitable[object]], seed: int = 0) -> None:
     async def main(world: World) -> None:
         async with trio.open_nursery() as nursery:
             await test(Bench(world, nursery))
             await trio.sleep(2 * TIMEOUT)  # the deadline of an ended task has no effect
             nursery.cancel_scope.cancel()
 
-    run_in_world(main)
+    run_in_world(main, seed)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +145,7 @@ def test_task_gets_its_report(
         assert error in report.error and bool(error) == bool(report.error)
         assert [held.lost for held in bench.handles] == ([] if ending is Ending.NOT_STARTED else [True])
 
-    on_bench(test)
+    on_bench(test, seed=len(script))  # it decides whether the task or the timer runs first
     for (text, actual), expected in zip(records, logged, strict=True):
         assert issubclass(actual, expected) and "job 5 in queue.jobs" in text and "attempt 2" in text
 
