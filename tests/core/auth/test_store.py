@@ -10,7 +10,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth import store
 from tercet.core.auth.store import AUTH, ROLES, USERS, AuthStore
 from tercet.core.auth.tokens import CLEAR, TokenEvent
-from tercet.core.auth.values import READ, READWRITE, WRITE, Permission, Role, User
+from tercet.core.auth.values import READ, READWRITE, WRITE, Permission, Role, User, encode_role, encode_user
 from tercet.core.errors import Corruption
 from tercet.core.rpc_errors import RpcError
 
@@ -244,6 +244,9 @@ def test_store_round_trips_through_its_recorded_rows() -> None:
     assert {key for bucket, key in recorded if bucket == ROLES} == {b"old", b"r"}
     assert all(1 <= len(key) <= 511 for _, key in recorded)
     again = _loaded(recorded)
+    assert sorted(auth.rows()) == sorted(
+        (*row, value) for row, value in recorded.items() if value is not None
+    )
     assert again.rows() == auth.rows()
     assert (again.users, again.roles) == (auth.users, auth.roles)
     assert (again.enabled, again.revision) == (True, auth.revision)
@@ -251,6 +254,14 @@ def test_store_round_trips_through_its_recorded_rows() -> None:
     assert again.user("ü" * 300) == User("ü" * 300, b"x", ("r",))
     auth.disable()
     assert not _loaded(recorded).enabled
+    assert not _loaded({(bucket, key): value for bucket, key, value in auth.rows()}).enabled
+
+
+def test_missing_role_and_empty_grant_of_a_loaded_user_give_no_access() -> None:
+    role = Role("r", (Permission(READ, b"a"), Permission(READ, b"c", b"c")))
+    user = User("alice", roles=("missing", "r"))
+    rows = {(ROLES, b"r"): encode_role(role), (USERS, b"alice"): encode_user(user)}
+    assert _loaded({**rows, (AUTH, b"authEnabled"): b"\1"}).readable("alice") == [(b"a", b"a\0")]
 
 
 def _loaded(recorded: dict[tuple[str, bytes], bytes | None]) -> AuthStore:
