@@ -214,3 +214,28 @@ async def test_retries_run_one_at_a_time_only_if_they_write_what_they_read(proxy
                 async with trio.open_nursery() as nursery:
                     for _ in range(4):
                         nursery.start_soon(transact, *case)
+
+
+@proxied()
+async def test_new_transaction_does_not_overtake_a_retry_on_its_key(proxy: Proxy) -> None:
+    is_retrying = trio.Event()
+    has_failed = False
+
+    async def slow(txn: tercet.Transaction) -> None:
+        nonlocal has_failed
+        txn.put("order", f"{await txn.get('order') or ''}slow ")
+        if not has_failed:
+            has_failed = True
+            raise rpc_errors.COMPACTED.fresh()
+        is_retrying.set()
+        await trio.sleep(0.2)
+
+    async def quick(txn: tercet.Transaction) -> None:
+        txn.put("order", f"{await txn.get('order') or ''}quick ")
+
+    async with tercet.Client(proxy.client()) as db:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(db.transaction, slow)
+            await is_retrying.wait()
+            await db.transaction(quick)
+        assert await db.get("order") == "slow quick "

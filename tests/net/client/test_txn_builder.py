@@ -73,6 +73,8 @@ async def test_only_one_branch_runs_and_has_a_result_for_each_operation(
         assert (skipped.succeeded, skipped.results) == (False, ())
         assert await db.get("wrong") is None
         assert await db.txn(held=held)
+        only_then = await db.txn(when=[Key("a/2").exists], then=[Key("a/2").delete()], held=held)
+        assert only_then.results == (1,)
 
 
 @proxied()

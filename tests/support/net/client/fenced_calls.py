@@ -191,7 +191,8 @@ CALLS = {
         lambda a: a.db.delete(a.old, held=a.held, idempotent=True), Retry.IDEMPOTENT, deletes=True
     ),
     "txn": Call(lambda a: _txn(a, then=[Key(a.new).put("")])),
-    "txn, then": Call(
+    "txn, then": Call(lambda a: _txn(a, when=[Key(a.new).missing], then=[Key(a.new).put("")])),
+    "txn, then of two branches": Call(
         lambda a: _txn(a, when=[Key(a.new).missing], then=[Key(a.new).put("")], otherwise=[Key(a.new).get()])
     ),
     "txn, otherwise": Call(
