@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
-from ..conflict import Conflict
-from ..encoding import Reader, decode, encode, prefix_span, reader_of
+from ..conflict import write_if
+from ..encoding import Reader, encode, prefix_span, reader_of
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue, Put
@@ -39,11 +39,10 @@ class LeaderHandle(LockHandle):
 
         Raises:
             Conflict: This client is no longer the leader. The value was not written.
+            OutcomeUnknown: A response was lost, and the leadership has ended since, or the timeout has.
         """
         put = Put(self.key, encode(value), self.lease.id)
-        result = await self._client.txn(self.conditions(), [put], idempotent=True)
-        if not result.succeeded:
-            raise Conflict(f"{decode(self.key)!r} is no longer the leader")
+        await write_if(self._client, [], [put], self, idempotent=True)
 
 
 class Election(Generic[AnyStr]):

@@ -41,7 +41,7 @@ AREAS: Final = {
     "fencing": Area(
         "net/client/fencing.py net/client/conflict.py net/client/transaction.py net/client/txn_builder.py"
         " net/client/recipes/mutex.py",
-        "tests/net/client/test_*fenc*.py tests/net/client/test_transaction.py tests/net/client/test_*lock*.py"
+        "tests/net/client/test_*fenc*.py tests/net/client/test_t*.py tests/net/client/test_*lock*.py"
         " tests/net/client/test_los*.py tests/net/client/test_*options.py tests/net/client/test_recipes.py"
         " tests/net/client/test_public_client.py tests/net/client/test_operations.py"
         " tests/net/client/test_usage_errors.py tests/net/client/test_retry_queue*.py"

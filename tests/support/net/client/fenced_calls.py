@@ -215,7 +215,7 @@ CALLS = {
     ),
     "command without batching": _command(_unbatched_command, is_typed=True, needs_trio=True),
     "commands in a batch": _command(_batch, rpc="CallMany", is_typed=True, needs_trio=True),
-    "proclaim": Call(lambda a: a.held.proclaim(a.tag), Retry.DEFINITE, only_for="leadership"),
+    "proclaim": Call(lambda a: a.held.proclaim(a.tag), Retry.IDEMPOTENT, only_for="leadership"),
     "acknowledge": Call(
         lambda a: a.held.acknowledge(1), Retry.DEFINITE, rpc="Subscription", only_for="subscription"
     ),
