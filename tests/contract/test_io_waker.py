@@ -60,8 +60,9 @@ def test_sleep_ends_at_its_own_deadline(machine: Machine, is_fallback: bool) -> 
             assert clock.monotonic() >= deadline - 1e-9
             await waker.sleep_until(deadline)  # it has passed
             # A deadline that passes between two sleeps must not end the second one.
-            nursery.start_soon(wake_once)
-            await waker.sleep_until(clock.monotonic() + 0.05)
+            async with trio.open_nursery() as waking:  # a late wake-up must not reach the second sleep
+                waking.start_soon(wake_once)
+                await waker.sleep_until(clock.monotonic() + 0.05)
             await clock.sleep(0.06)
             deadline = clock.monotonic() + 0.02
             await waker.sleep_until(deadline)

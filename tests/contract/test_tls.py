@@ -189,7 +189,7 @@ def test_closing_wakes_a_pending_receive(machine: Machine, files: Files) -> None
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receive)
-            await world.clock.sleep(0.01)
+            await trio.testing.wait_all_tasks_blocked()
             near.close()
         far.close()
 

@@ -97,7 +97,7 @@ def test_calls_that_loop_or_sleep_are_interrupted(tmp_path: Path) -> None:
     flags = ("--machine", f"{tmp_path}/hostile.py:Hostile", "--machine-call-timeout", "100ms")
     with (
         Cluster(tmp_path / "data", flags=flags) as cluster,
-        tercet.connect_sync(cluster.endpoints, timeout=20) as db,
+        tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db,
     ):
         for how in ("loop", "sleep"):
             with pytest.raises(tercet.StateMachineError, match=r"hostile.add was interrupted after"):

@@ -31,8 +31,9 @@ async def test_cluster_serves_with_one_member_partitioned_paused_or_killed(
 ) -> None:
     leader = tercet_cluster.leader
     with tercet_cluster.cut(leader):
-        while tercet_cluster.leader == leader:  # noqa: ASYNC110 - polls for the step-down
-            await trio.sleep(0.1)
+        with trio.fail_after(90):
+            while tercet_cluster.leader == leader:  # noqa: ASYNC110 - polls for the step-down
+                await trio.sleep(0.1)
         await put(tercet_cluster, leader)
     with tercet_cluster.pause("n1"):
         await put(tercet_cluster, "n1")

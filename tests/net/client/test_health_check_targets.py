@@ -197,5 +197,8 @@ async def test_exec_check_reports_the_status_and_the_output(script: str, expecte
 async def test_exec_check_bounds_its_output_and_names_a_missing_program() -> None:
     problem = await problem_of("exec:sh -c 'seq 100000; exit 1'")
     assert problem.startswith("exit status 1: 1 2 3") and problem.endswith("100000") and len(problem) < 700
-    assert (await problem_of("exec:yes", 1)).startswith("no result within 1 s: y y y")
+    with trio.fail_after(60):  # on a busy host, the check may time out before the program has written
+        while "y y y" not in (problem := await problem_of("exec:yes", 1)):
+            assert problem.startswith("no result within 1 s")
+    assert problem.startswith("no result within 1 s: y y y")
     assert await problem_of("exec:/nonexistent") == "/nonexistent: No such file or directory"

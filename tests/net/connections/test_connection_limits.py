@@ -67,8 +67,9 @@ async def test_excess_connections_are_closed_with_a_warning() -> None:
             assert [received for _, received in visits] == [b"welcome", b"welcome", b"", b"", b""]
             for connection, _ in visits:
                 connection.close()
-            while server.limiter.active:
-                await trio.testing.wait_all_tasks_blocked()
+            with trio.fail_after(90):
+                while server.limiter.active:
+                    await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     listener.close()
     assert "too many client connections" in server.log[0]

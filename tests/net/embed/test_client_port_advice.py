@@ -64,8 +64,9 @@ async def test_warning_keeps_its_caller(tmp_path: Path) -> None:
     async with tercet.member("a", machines=[Counter], **flags) as db:
         await db.call(Counter.increment)
     async with tercet.member("a", log_outputs=str(log), **flags):
-        while "tercetctl" not in log.read_text():  # noqa: ASYNC110
-            await trio.sleep(0.05)
+        with trio.fail_after(90):
+            while "tercetctl" not in log.read_text():  # noqa: ASYNC110
+                await trio.sleep(0.05)
     (line,) = [json.loads(line) for line in log.read_text().splitlines() if "tercetctl" in line]
     assert "listen_client_urls" in line["remedy"]
     assert "rollout" in line["caller"]

@@ -209,8 +209,9 @@ async def test_wait_for_the_lock_of_the_wal_can_be_cancelled(
     assert holder.stdout and holder.stdout.readline() == "held\n"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(tercet.member("n1", **ALONE).__aenter__)
-        while f"Process {holder.pid}" not in caplog.text:  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        with trio.fail_after(TIMEOUT):
+            while f"Process {holder.pid}" not in caplog.text:  # noqa: ASYNC110
+                await trio.sleep(0.01)
         await trio.sleep(0.3)  # for another poll, whose warning is suppressed
         nursery.cancel_scope.cancel()
     assert caplog.text.count(f"Process {holder.pid}") == 1
@@ -279,8 +280,9 @@ async def test_member_without_a_client_port_cannot_rejoin_without_its_data() -> 
 
     async with trio.open_nursery() as nursery:  # n0 now has the membership only from its backend
         nursery.start_soon(serve, "n0", trio.Event())
-        while not portable.sockets_listening(ports[0]):  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        with trio.fail_after(TIMEOUT):
+            while not portable.sockets_listening(ports[0]):  # noqa: ASYNC110
+                await trio.sleep(0.01)
         with pytest.raises(tercet.MemberStopped, match="already been bootstrapped"):
             async with tercet.member("n1", data_dir="empty", **options):
                 pass

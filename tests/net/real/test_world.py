@@ -163,9 +163,10 @@ async def test_poller_yields_between_slow_requests(world: World) -> None:
         await trio.testing.wait_all_tasks_blocked()
         for client in clients:
             client.try_send(b"x")
-        while len(served_in) < len(clients):
-            iterations += 1
-            await trio.lowlevel.checkpoint()
+        with trio.fail_after(90):
+            while len(served_in) < len(clients):
+                iterations += 1
+                await trio.lowlevel.checkpoint()
     assert max(Counter(served_in).values()) <= 4  # two per iteration, and task order is random
     for connection in (*clients, *servers):
         connection.close()

@@ -108,8 +108,9 @@ async def test_metrics_count_started_calls_by_grpc_type() -> None:
         await client.begin(put)
         await client.begin(watch, end=False)
         await client.finish(await client.begin(snapshot))
-        while len(pending) < 2:
-            await trio.lowlevel.checkpoint()
+        with trio.fail_after(90):
+            while len(pending) < 2:
+                await trio.lowlevel.checkpoint()
         pending[0].reply(b"")
         server.flusher.flush()
         await client.finish(first)

@@ -430,11 +430,14 @@ async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
 
 @pytest.mark.parametrize("seconds", [0.0, 0.2])
 async def test_drain_timeout_closes_and_reports_the_last_accepted_stream(seconds: float) -> None:
+    accepted = trio.Event()
     async with (
-        serving(Services({PUT: lambda call: None})) as (server, address),
+        serving(Services({PUT: lambda call: accepted.set()})) as (server, address),
         raw_client(address) as client,
     ):
         await _raw_request(client.transport)
+        with trio.fail_after(90):
+            await accepted.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.drain, seconds)
             frames = await _raw_frames(client.transport)

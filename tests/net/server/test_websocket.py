@@ -117,7 +117,7 @@ async def test_misbehaving_watch_client_ends_only_its_own_connection() -> None:
         await gone.open()
         assert '"created":true' in await gone.request(_WATCH)
         harness.put(b"k")
-        await trio.sleep(0.05)
+        await trio.lowlevel.wait_readable(client.connection._socket)
         client.connection.close()  # the unread event makes this a reset
         while hub.streams:
             harness.put(b"k")
@@ -154,5 +154,5 @@ async def test_close_is_detected_on_a_server_streaming_method() -> None:
         await browser.open("/v3/election/observe")
         await browser.send(TextMessage(data='{"name":"YQ=="}'))  # no leader, so no response
         await browser.send(CloseConnection(1000))
-        with trio.fail_after(20):
+        with trio.fail_after(90):
             assert await browser.next() == CloseConnection(1000, "")

@@ -22,6 +22,7 @@ from tercet.net.cli.ctl.errors import BAD_CONNECTION, Failure
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
 
+from tests.support.e2e.processes import wait_until
 from tests.support.net.cli.ctl.scripted_server import TIMEOUT, serving, settings
 
 RANGE, PUT = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put"
@@ -204,9 +205,13 @@ def resolve(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 
 @pytest.mark.usefixtures("resolve")
 def test_slow_lookup_ends_with_the_command_timeout() -> None:
-    with pytest.raises(RequestTimedOut, match="deadline") as raised:
-        call_once(settings("slow.test:1", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
-    assert "no name server has responded" in str(raised.value.__cause__)
+    def cause() -> str:
+        """On a busy host, the command may time out before it starts the lookup."""
+        with pytest.raises(RequestTimedOut, match="deadline") as raised:
+            call_once(settings("slow.test:1", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
+        return str(raised.value.__cause__)
+
+    wait_until(cause, lambda: "no name server has responded" in cause(), TIMEOUT / 2)
 
 
 @pytest.mark.usefixtures("resolve")

@@ -24,6 +24,7 @@ import pytest
 
 import tercet
 from tercet.net.client import lease
+from tercet.net.client.bridges import trio_thread
 from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
@@ -134,6 +135,7 @@ def setting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setting]:
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(lease, "REVOKE_SECONDS", BOUND / 2)  # a busy host must not make a revocation fail
+        patch.setattr(trio_thread, "JOIN_SECONDS", BOUND)  # nor let a thread outlive its block
         options = stack.enter_context(member_options(tmp_path_factory.mktemp("member")))
         embedded_options = stack.enter_context(member_options(tmp_path_factory.mktemp("embedded")))
         member = stack.enter_context(Member(options))
