@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -138,8 +139,12 @@ async def test_call_is_interrupted_only_after_it_has_left_the_debugger() -> None
 
 async def test_cancellation_interrupts_the_running_call() -> None:
     runner = new_runner()
-    with trio.move_on_after(0.1):
-        await run(runner, Call(spin), seconds=AMPLE)
+    started = threading.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(run, runner, Call(lambda: (started.set(), spin())), seconds=AMPLE))
+        await wait_until(started.is_set)
+        nursery.cancel_scope.cancel()
+    assert runner.abandoned
     await wait_until(lambda: not any(worker.is_alive() for _, worker in runner.abandoned))
 
 
@@ -159,25 +164,23 @@ async def test_calls_are_rejected_if_no_thread_can_start(monkeypatch: pytest.Mon
 
 
 async def test_cancelled_job_that_has_ended_leaves_the_next_job_of_its_worker_alone() -> None:
-    runner, first, second, started = (
-        new_runner(),
-        threading.Event(),
-        threading.Event(),
-        threading.Event(),
-    )
+    runner = new_runner()
+    first, second, started, closed = (threading.Event() for _ in range(4))
 
     def job(function: Callable[[], object]) -> UserJob:
         yield Call(function)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(runner.run, job(first.wait), AMPLE, lambda: None)
-        await trio.sleep(0.01)
+        nursery.start_soon(runner.run, job(lambda: first.wait(AMPLE)), AMPLE, closed.set)
+        await wait_until(closed.is_set)  # the task now polls for the end of its job
         # No checkpoint follows, so the first task does not see the end of its job before it is cancelled.
         first.set()
+        deadline = time.monotonic() + AMPLE
         while not runner.idle:
+            assert time.monotonic() < deadline
             time.sleep(0.001)  # noqa: ASYNC251
         runner._assign_to_worker(user_code._Run(job(lambda: (started.set(), second.wait())), AMPLE), None)
-        started.wait()
+        assert started.wait(AMPLE)
         nursery.cancel_scope.cancel()
     second.set()
     assert not runner.abandoned
