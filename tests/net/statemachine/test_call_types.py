@@ -24,6 +24,7 @@ from tercet.net.statemachine.values.call_types import (
     Description,
     check_traversable,
     describe_events,
+    reduced,
 )
 from tercet.net.statemachine.values.shape import UNION, Shape, shape_of
 
@@ -93,6 +94,14 @@ def test_description_omits_what_has_no_record_enum_or_set() -> None:
     assert describe_events({"Plain": events["Plain"]}) == b""
 
 
+class Tree(msgspec.Struct):
+    children: list[Tree]
+
+
+def test_description_keeps_a_recursive_reference() -> None:
+    assert reduced(shape_of(Tree)).parts["children"].parts["item"].is_recursive_reference
+
+
 def padded(size: int, **values: Shape) -> bytes:
     """Return a description with this size."""
 
@@ -109,6 +118,7 @@ def test_only_a_description_above_the_limit_is_compacted_and_it_keeps_each_enum(
     large = padded(DESCRIPTION_BYTES_MAX + 1, **values)
     compact = compact_if_large(large)
     assert compact.startswith(PREFIX) and compact.count(b"PAID") == 2
+    assert len(msgspec.msgpack.decode(compact.removeprefix(PREFIX))[0]) == 2  # the listed enums
     assert read_either_form(compact) == read_either_form(large)
 
 

@@ -116,6 +116,14 @@ def test_other_wrong_types_are_left_to_the_member(kind: Any, _wrap: object, valu
     encode_arguments(taking(kind), ["text", value], {})
 
 
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Renamed, ["text"]), (BinaryRow, {"content": "text"}), (Tree, ["text", "text"]), (Binary, "text")],
+)
+def test_text_in_another_kind_of_container_is_left_to_the_member(kind: Any, value: object) -> None:
+    encode_arguments(taking(kind), ["text", value], {})
+
+
 class Vault(tercet.StateMachine):
     @tercet.command
     def keep(self, blob: bytes) -> int:

@@ -17,6 +17,7 @@ from tercet.net.statemachine.evolution.schema import stored_schemas
 from tercet.net.statemachine.rows.clock import TOLERANCE_SECONDS
 from tercet.net.statemachine.rows.layout import OPERATIONS, SCHEMAS, TIME, Time
 
+from tests.support.net.statemachine.releases import run
 from tests.support.net.statemachine.rollouts import CLASSES, COMMIT_INDEX, WALL, Cluster, in_virtual_time
 
 ANONYMOUS = Identity("", 0)
@@ -86,6 +87,14 @@ async def test_leader_activates_or_follows_a_readable_class_of_a_majority(
 
 
 @in_virtual_time
+async def test_members_that_lack_a_stored_class_still_upgrade_another():
+    cluster = Cluster("o2 o2 o2")
+    set_rows(cluster, SCHEMAS, dict.fromkeys((b"shop", b"old"), definition_of(CLASSES["1"]).schema))
+    async with cluster.polling():
+        assert cluster.activations() == "2" and cluster.leader.why_not_created("shop") == ""
+
+
+@in_virtual_time
 async def test_no_class_is_activated_or_followed_during_an_operation():
     for words in ("2 2 2", "- 1 1"):
         cluster = Cluster(words)
@@ -141,7 +150,8 @@ async def test_first_poll_of_a_term_does_not_wait_for_a_slow_member():
 @in_virtual_time
 async def test_response_from_an_earlier_term_decides_nothing(change):
     cluster = Cluster("2 2 2")
-    cluster[2].delay = cluster[3].delay = 0.5
+    cluster[2].delay = 0.5
+    cluster[3].delay = 5
     async with cluster.polling():
         vars(cluster[1]).update(change)
         await trio.sleep(0.6)
@@ -208,6 +218,7 @@ async def test_failed_class_counts_only_for_a_leader_that_may_retry_it(words, fa
     cluster[failed].rollout.record_problem("shop", "an error")
     async with cluster.polling():
         assert (cluster.activations(), cluster.transfers) == (activations, transfers)
+        assert bool(cluster.leader.unavailable_machines()) == ("1" not in words)
 
 
 @in_virtual_time
@@ -417,3 +428,11 @@ async def test_member_polls_only_while_it_leads():
         new_term(cluster)
         await trio.sleep(0.01)
         assert cluster.activations() == "2"
+
+
+@in_virtual_time
+async def test_leader_warns_about_jobs_without_a_worker():
+    cluster = Cluster("j", active="j")
+    run(cluster.harness, lambda self: self.jobs.add(1, 1))
+    async with cluster.polling(35):
+        assert cluster[1].warnings("table") == ["jobs"]

@@ -23,12 +23,13 @@ from tercet.net.statemachine.classes.definition import definition_of
 from .harness import Harness
 from .releases import release
 
-#: A class of "shop", two successors, one that cannot read its state, and another state machine.
+#: Classes of "shop": the first, two successors, an incompatible one, and one with jobs. "o" is another name.
 CLASSES: Final[dict[str, Any]] = {
     "1": release({"data": list[int]}),
     "2": release({"data": list[int]}, 2),
     "3": release({"data": list[int], "added": list[int]}, 2),
     "x": release({"data": list[str]}, 4),
+    "j": release({"jobs": tercet.JobTable[int, int]}),
     "o": type("Other", (tercet.StateMachine,), {"read": tercet.query(lambda self: None)}),
 }
 WALL: Final = 1000.0  # at the start, as in the rows of a ``Harness``
