@@ -20,6 +20,7 @@ from tercet.core.errors import Unavailable
 from tercet.net.client.recipes.work import state
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import ClusterMismatch
+from tercet.net.statemachine.jobs.methods import FETCH_BYTES
 
 from tests.support.net.client.worker_requests import Send, WorkerRequests, until
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
@@ -47,7 +48,7 @@ class Bench:
 
     async def task(self, key: int, value: str, held: Attempt) -> None:
         self.starts.append((key, held.attempt))
-        if value == "endless":
+        if value.startswith("endless"):
             await trio.sleep_forever()
         elif value == "slow cleanup" and held.attempt == 1:
             with trio.CancelScope(shield=True):
@@ -219,6 +220,16 @@ def test_unreadable_job_fails_alone_and_delays_no_other(
 
     bench.run(scenario)
     assert ["cannot read a job" in message for message in bench.log.messages] == [True]
+
+
+def test_large_jobs_are_fetched_one_by_one_without_a_pause(bench: Bench) -> None:
+    async def scenario() -> None:
+        await bench.db.call(Queue.add, [1, 2, 3], "endless".ljust(FETCH_BYTES))
+        async with bench.work(slots=3):
+            await until(lambda: len(bench.starts) == 3, 0.5)
+        assert len(bench.requests.of("fetch")) == 3
+
+    bench.run(scenario)
 
 
 def test_worker_hands_back_the_attempts_whose_start_would_exceed_the_rate(bench: Bench) -> None:

@@ -167,6 +167,17 @@ def test_simulation_learns_of_the_start_and_the_end(script: str, reason: Reason,
     on_bench(test)
 
 
+def test_cancellation_of_the_nursery_does_not_reach_a_task() -> None:
+    async def main(world: World) -> Report:
+        async with trio.open_nursery() as nursery:
+            bench = Bench(world, nursery)
+            nursery.cancel_scope.cancel()
+            with trio.CancelScope(shield=True):
+                return await bench.run("calls")
+
+    assert run_in_world(main).ending is Ending.FINISHED
+
+
 def test_task_that_is_no_coroutine_ends_the_block() -> None:
     with pytest.raises(ExceptionGroup) as raised:
         on_bench(lambda bench: bench.run("is no coroutine"))
