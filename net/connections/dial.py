@@ -37,7 +37,6 @@ class Dialer:
         tls: If None, TLS URLs are verified against the system CAs.
         protocols: ALPN protocols to offer, e.g. ``("h2",)``.
         proxy: URL of an HTTP proxy for TLS connections, or "" for none.
-        crl_file: A list of revoked server certificates, which is read at each handshake, or "" for none.
     """
 
     def __init__(
@@ -47,11 +46,9 @@ class Dialer:
         *,
         protocols: tuple[str, ...] = (),
         proxy: str = "",
-        crl_file: str = "",
     ) -> None:
         self._world = world
         self._proxy = proxy
-        self._crl_file = crl_file
         self._tls = tls
         self._credentials = ClientCredentials(
             world, tls or ClientTls(), protocols=protocols, cached=world.cached
@@ -127,9 +124,9 @@ class Dialer:
 
     def _check_certificate(self, tls: TlsConnection) -> None:
         """Verify the server's certificate against the revocation list and the allowed names, if any."""
-        if self._crl_file:
-            check_revoked(read_file(self._world, self._crl_file), tls.raw_certificates())
         settings = self._credentials.settings
+        if settings.crl_file:
+            check_revoked(read_file(self._world, settings.crl_file), tls.raw_certificates())
         if settings.allowed_cn or settings.allowed_hostname:
             certificate = tls.certificate()
             if not certificate:

@@ -135,6 +135,7 @@ class ClientTls(NamedTuple):
     max_version: str = ""
     files: TlsFiles | None = None  # see ``TlsSettings``
     from_secret: bool = False
+    crl_file: str = ""  # lists revoked server certificates; it is read at each handshake
 
 
 def uses_tls(settings: ClientTls | None, address: Address) -> bool:

@@ -56,7 +56,7 @@ class Inquirer:
         self._world = world
         self._config = config
         self._member_id = member_id
-        self._dialer = Dialer(world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
+        self._dialer = Dialer(world, peer_client_tls(config.peer_tls))
         self._started_at = world.clock.monotonic()
 
     async def query(self, url: str, *, apply_as: str = "") -> NodeReport | str:

@@ -81,7 +81,8 @@ async def run_proxy(
             await endpoints.refresh()
             # As in etcd, a proxy without a client certificate dials the members with its peer settings.
             client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
-            dialer = Dialer(world, peer_client_tls(client_tls))
+            # The revocation list of a port is about its callers, and not about the client ports of members.
+            dialer = Dialer(world, peer_client_tls(client_tls)._replace(crl_file=""))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(endpoints.run)
                 upstreams = Upstreams(world, config.proxy, dialer, nursery)

@@ -212,7 +212,7 @@ async def member_side(side: str, flags: str, secret: str = "") -> AsyncIterator[
     config = with_checked_files(world, with_auto_certificates(world, config))
     with trio.fail_after(TIMEOUT), closing(Listeners(world)) as listeners:
         if side == DIALER:
-            dialer = Dialer(world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
+            dialer = Dialer(world, peer_client_tls(config.peer_tls))
             path = "other.sock:0" if "unixs:" in flags else ""
             with closing(
                 await (world.net.listen_unix(path) if path else world.net.listen(HOSTS[0], 0))

@@ -36,7 +36,8 @@ AREAS: Final = {
         "net/tls net/config/access.py net/real/own_user.py",
         "tests/net/tls tests/net/config/test_access.py tests/net/config/test_command_line.py"
         " tests/net/background/test_certificate_check.py tests/net/server/auth"
-        " tests/net/peers/test_reverse_authentication.py tests/net/client/test_connect.py",
+        " tests/net/peers/test_reverse_authentication.py tests/net/client/test_connect.py"
+        " tests/net/real/test_own_user.py",
     ),
     "fencing": Area(
         "net/client/fencing.py net/client/conflict.py net/client/transaction.py net/client/txn_builder.py"
