@@ -36,13 +36,19 @@ def test_sweep_removes_only_expired_tokens() -> None:
     assert tokens.use("Lbob", 5, 110) == "bob"
 
 
+def test_expired_tokens_leave_no_memory_behind() -> None:
+    tokens = _given("alice", "bob")
+    tokens.sweep(110)
+    assert vars(tokens) == vars(SimpleTokens(10))
+
+
 def test_invalidating_a_user_keeps_other_users_tokens() -> None:
     tokens = _given("alice", "bob")
     tokens.apply_events([TokenEvent("alice", digest_of("second"), 9), TokenEvent("alice")], 101)
     assert tokens.use("Lalice", 5, 102) is None
     assert tokens.use("second", 9, 102) is None
     assert tokens.use("Lbob", 5, 102) == "bob"
-    tokens.apply_events([CLEAR], 102)
+    tokens.apply_events([CLEAR, TokenEvent("bob")], 102)  # bob has no tokens left to invalidate
     assert tokens.use("Lbob", 5, 102) is None
 
 

@@ -221,6 +221,9 @@ def test_token_ahead_of_applied_index_triggers_read_index() -> None:
         ahead = f"unknown.{harness.member.applied_index + 5}"
         assert (await harness.complete("KV/Range", serializable, token=ahead)).status == _BAD_TOKEN
         assert len(read_indexes) == 1
+        status = await harness.complete("Maintenance/Status", rpc.StatusRequest(), token=ahead)  # in a task
+        assert status.status == _BAD_TOKEN
+        assert len(read_indexes) == 2
 
     with_auth_harness(test)
 
