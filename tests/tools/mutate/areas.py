@@ -29,7 +29,7 @@ AREAS: Final = {
     "access": Area(
         "core/auth core/lease/workers.py net/server/auth",
         "tests/core/auth tests/core/lease tests/core/test_machine*.py tests/core/test_recorded_logs.py"
-        " tests/net/server/auth tests/net/server/test_dispatch.py"
+        " tests/net/server/auth"
         " tests/net/statemachine/test_error_permissions.py",
     ),
     "tls": Area(
@@ -51,7 +51,8 @@ AREAS: Final = {
     "jobs": Area(
         "net/statemachine/jobs net/statemachine/evaluator/job_runner.py net/client/recipes/work",
         "tests/net/statemachine/jobs tests/net/client/recipes/work tests/net/server/test_job_inspection.py"
-        " tests/net/server/auth/test_worker_leases.py",
+        " tests/net/server/auth/test_worker_leases.py tests/net/client/recipes/test_task_log.py"
+        " tests/net/client/test_fence_table.py",
     ),
     "repair": Area(
         "core/repair.py net/membership/lifecycle/repair.py net/membership/lifecycle/running.py"
