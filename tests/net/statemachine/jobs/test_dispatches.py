@@ -9,7 +9,7 @@ from tercet.net.statemachine.calls.transaction import Outcome
 from tercet.net.statemachine.evaluator.job_runner import Dispatch
 
 from tests.support.net.statemachine.harness import Harness
-from tests.support.net.statemachine.job_leader import advance, join, stored
+from tests.support.net.statemachine.job_leader import advance, join, lose, stored
 from tests.support.net.statemachine.jobs import Queue
 
 
@@ -60,3 +60,10 @@ def test_failed_dispatch_is_repeated_after_a_second(monkeypatch: pytest.MonkeyPa
     assert (stored(leader).counts()["running"], leader.evaluator.next_due) == (0, leader.time + 1)
     advance(leader, 1)
     assert stored(leader).counts()["running"] == 1
+
+
+def test_lost_worker_of_a_table_that_has_had_no_job_is_removed() -> None:
+    leader = Harness(Twins)
+    join(leader)
+    lose(leader, 1)
+    assert not stored(leader).workers

@@ -51,6 +51,13 @@ THEMES = {
         ["postpone, then postpone", "postpone, then excess postpone", "excess postpone, then retry",
          "retry restores the place after one postponement", "retry restores the place after several"],
     ),
+    "a postponed job starts anew": Theme(
+        Mix(
+            {"own postpone": 2, "fail+update": 2, "retry": 2, "report": 2, "add": 1},
+            {**ONE_LINE, "key": "012", "slots": [1], "node": ["n1"], "max_postponements": [3]},
+        ),
+        ["retry restores no place of an earlier series"],
+    ),
     "postponements among other steps": Theme(
         Mix(
             {"own postpone": 6, "wake": 4, "report": 3, "update": 1, "add": 2, "postpone": 2},
@@ -150,6 +157,7 @@ THEMES = {
              "ending": [Ending.FINISHED, Ending.FAILED, Ending.NOT_STARTED]},
         ),
         ["late retry waits for a busy worker", "start accepts a worker that is suspect",
+         "start accepts a worker that has failed",
          *(f"start avoids a worker that {flaw}"
            for flaw in ("is suspect", "has failed", "has returned a job"))],
     ),
@@ -180,7 +188,15 @@ THEMES = {
              "ending": [Ending.FINISHED, Ending.FINISHED, Ending.FAILED]},
         ),
         ["turn precedes arrival", "job waits for group", "move of a ready job",
-         "pause of a group without jobs"],
+         "pause of a group without jobs", "higher limit releases a job"],
+    ),
+    "several turns in one dispatch": Theme(
+        Mix(
+            {"leave": 2, "report": 3, "add": 2},
+            {**ONE_LINE, "fair": [True], "group": ["", "", "a"], "group_limit": [2], "node": ["n1"],
+             "slots": [3], "backoff": [0], "max_attempts": [3], "ending": [Ending.FINISHED, Ending.FAILED]},
+        ),
+        ["late retries share the turn of their line"],
     ),
     "periodic jobs": Theme(
         Mix(

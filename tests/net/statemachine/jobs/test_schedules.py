@@ -82,3 +82,12 @@ def test_undeclared_schedule_is_kept_until_it_is_a_day_overdue() -> None:
     assert next_change({}, next_runs) == 120 + EXPIRY_SECONDS
     assert take_due_times({}, next_runs, 120 + EXPIRY_SECONDS) == {}
     assert not next_runs
+
+
+def test_plan_changes_only_with_its_schedule_or_when_it_is_due() -> None:
+    next_runs: dict[str, NextRun] = {}
+    for now in (10, 20):
+        assert take_due_times({"purge": Interval(60)}, next_runs, now) == {}
+        assert next_runs == {"purge": NextRun(str(Interval(60)), 10, 60)}
+    assert take_due_times({"purge": Interval(7)}, next_runs, 100) == {"purge": 60}
+    assert next_runs["purge"].due == 105

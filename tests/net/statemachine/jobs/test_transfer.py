@@ -33,6 +33,7 @@ LONG: Any = make_dataclass("Order", [("amount", int), ("tax", int, 0)])
         (THREE, TWO, "until a job fails to decode"),
         (list[THREE | None], list[TWO | None], "until a job fails to decode"),
         (THREE | float, TWO | float, "never"),  # the new member would become a float
+        (TWO | float, TWO | float, "always"),
         (THREE_BITS, TWO_BITS, "never"),
         (TWO, SWAPPED, "never"),
         (SHORT, LONG, "always"),

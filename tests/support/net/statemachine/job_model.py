@@ -49,6 +49,7 @@ class Job:
     was_returned: bool = False
     awaits_on_failure: bool = False
     last_step: str = "add"
+    former_arrival: float = inf  # the first one of a postponed job that has since started anew
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -232,17 +233,20 @@ class JobModel:
         self._note_step(job, "retry")
         first, *later = job.arrivals
         for other in self.jobs.values():
-            if later and (other.place, other.state, other.has_run) == (job.place, "ready", False):
-                is_decisive = first < other.arrivals[-1] < later[0]
+            if (other.place, other.state, other.has_run) == (job.place, "ready", False):
+                rival = other.arrivals[-1]
                 amount = "several" if later[1:] else "one postponement"
-                self.note(f"retry restores the place after {amount}", is_decisive)
+                self.note(f"retry restores the place after {amount}", later and first < rival < later[0])
+                self.note("retry restores no place of an earlier series", job.former_arrival < rival < first)
         job.arrivals = [first]
         job.attempts = job.postponements = 0
         job.needs_space = job.awaits_on_failure = False
         self._wait(job, self.now)
 
     def set_group_limit(self, group: str, limit: int | None) -> None:
+        blocked = [job for job in self._members(group) if self.obstacle(job) == "group"]
         self.groups[group].limit = limit
+        self.note("higher limit releases a job", any(map(self._free_takers, blocked)))
 
     def set_group_rate(self, group: str, rate: float | None) -> None:
         self.groups[group].rate = rate
@@ -341,6 +345,7 @@ class JobModel:
             if job:
                 new.node = job.node
                 new.errors = job.errors
+                new.former_arrival = job.arrivals[0] if job.postponements else inf
             self._wait(new, update.due)
 
     def _apply_pending_update(self, job: Job) -> None:
@@ -583,8 +588,12 @@ class JobModel:
         for name, group in self.groups.items():
             group.was_unordered |= self._limit_of(name) > 1 or not self.options["ordered"]
         self._forget_turns()
-        while startable := list(filter(self._free_takers, self.jobs.values())):
-            job = min(startable, key=self._order)
+        sibling = None  # it was second, in the other queue of the line that has just had its turn
+        while startable := sorted(filter(self._free_takers, self.jobs.values()), key=self._order):
+            job = startable[0]
+            self.note("late retries share the turn of their line", sibling in startable[1:])
+            second = startable[1] if startable[1:] and not job.place.group else job
+            sibling = second if second.line == job.line and second.is_late != job.is_late else None
             self.note("turn precedes arrival", job is not min(startable, key=lambda other: other.rank))
             self._start(job, self._choose_worker(job))
 
