@@ -200,6 +200,8 @@ NO_REPAIR = Exclusion(OWN, Cause.REMOVED, REMOVED, is_no_repair=True)
         (replace(EMPTY, has_staged_backend=True, has_log=True, log=LOG), {}, FinishImport()),
         (replace(RESTARTABLE, has_staged_backend=True), {}, Restart(LOG)),
         (replace(RESTARTABLE, has_backend=False), {}, Restart(LOG)),
+        (replace(RESTARTABLE, has_request=True), {}, Restart(LOG)),
+        (replace(RESTARTABLE, has_request=True), NODE, DiscardRequest()),
         (replace(RESTARTABLE, damage="a bad page", voter=VOTER), NODE, Repair(VOTER, is_removed=False)),
         (with_identity(join=Join(OWN, Stage.EMPTY)), NODE, FindPlace("")),
         (with_identity(join=Join(OWN, Stage.EMPTY)), {}, Restart(LOG)),

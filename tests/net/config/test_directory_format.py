@@ -25,7 +25,7 @@ def test_build_is_replaced_only_after_it_has_loaded_the_data() -> None:
         assert world.disk.read(PATH) == b"%d\nold\n" % DATA_FORMAT
         for _ in range(2):
             DataDirectory(upgraded, "/data").record_build()
-        assert len(world.probe.lines) == 1  # type: ignore[attr-defined]
+        assert len(world.probe.lines) == 1
         assert world.disk.read(PATH) == b"%d\nnew\n" % DATA_FORMAT
 
     run_in_world(test)

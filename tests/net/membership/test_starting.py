@@ -150,9 +150,10 @@ async def test_start_generates_its_certificate_before_it_listens(tmp_path):
         data_dir=str(tmp_path), client_tls=TlsSettings(auto=True), wal_segment_bytes=4096,
         listen_client_urls=(client_url,), listen_peer_urls=(), initial_advertise_peer_urls=(peer_url,),
     )  # fmt: skip
-    with closing(Listeners(world)) as listeners, ExitStack() as resources:
-        loaded = await Starter(world, config, listeners, has_seen_cluster=False).start(resources)
-    assert world.disk.exists(loaded.config.client_tls.cert_file)
+    for _ in ("bootstrap", "restart"):
+        with closing(Listeners(world)) as listeners, ExitStack() as resources:
+            loaded = await Starter(world, config, listeners, has_seen_cluster=False).start(resources)
+        assert world.disk.exists(loaded.config.client_tls.cert_file)
 
 
 # --force-new-cluster.
@@ -179,13 +180,15 @@ async def test_force_flag_takes_effect_only_after_a_start_without_it(bench):
 @on_bench
 async def test_force_flag_has_no_effect_while_the_others_have_a_leader(bench):
     async def querying(inquiry):  # as another member with the flag does
-        assert (await bench.inquire()).member_id == 1
+        reports.append(await bench.inquire())
         return running("b")
 
+    reports = []
     await bench.store()
     bench.responses = {"b": querying, "c": running("c")}
     loaded = await bench.load(seconds=30, force_new_cluster=True)
     assert len(latest_members(loaded.recovered)) == 3 and loaded.ignored_force_reason
+    assert reports[0].member_id == 1
 
 
 # What a start records.

@@ -19,6 +19,7 @@ from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto import stored_pb2 as stored
 from tercet.net.config.data_directory import PLACEHOLDER, DataDirectory
+from tercet.net.membership.lifecycle.start import latest_members
 from tercet.net.storage.wal import Storage
 from tercet.sim.world.world import SimWorld
 
@@ -66,10 +67,11 @@ async def test_only_an_unused_directory_counts_as_a_restore(bench, applied, requ
     write_etcd_directory(bench.disk, applied=applied, requests=requests)
     for leftover in ("backend.tmp", "backend.tmp-lock"):
         bench.disk.write_atomic(f"/data/member/{leftover}", b"of an earlier attempt")
-    machine = (await bench.load(**FLAGS)).recovered.committer.machine
+    recovered = (await bench.load(**FLAGS)).recovered
+    machine = recovered.committer.machine
     assert (machine.incarnation.origin is not None) == is_restore
     assert ("/key" in machine.v2.tree.nodes) == (V2_PUT in requests)
-    assert [member.id for member in machine.members.all()] == [MEMBER.id]
+    assert [member.id for member in latest_members(recovered).all()] == [MEMBER.id]
     assert not any("v2 keys" in message for _, _, message, _ in bench.sim.host("a").lines)
     bench.disk.lock(bench.directory.imported_database).release()
 
@@ -144,6 +146,16 @@ async def test_directory_of_a_running_etcd_is_not_imported(bench):
 
 
 @on_bench
+async def test_repeated_import_deletes_the_log_of_its_earlier_attempt(bench):
+    await bench.store()
+    bench.disk.rename(bench.directory.backend, bench.directory.staged_backend)
+    write_etcd_directory(bench.disk, applied=1, wal=bench.directory.imported_wal)
+    [earlier] = bench.directory.segments(bench.directory.wal)
+    bench.disk.write_atomic(earlier, bench.disk.read(earlier).replace(b"2380", b"torn", 1))
+    assert (await bench.load(**FLAGS)).recovered.state.log.last_index == 1
+
+
+@on_bench
 async def test_second_import_after_a_rollback_ignores_the_log_of_the_first(bench):
     write_etcd_directory(bench.disk, applied=1, requests=(PUT, PUT), wal="/data/member/wal.etcd")
     write_etcd_directory(bench.disk, applied=1)
@@ -153,9 +165,9 @@ async def test_second_import_after_a_rollback_ignores_the_log_of_the_first(bench
 @pytest.mark.parametrize(
     ("etcd_wal", "wal_dir"),
     [
-        ("/data/member/wal", ""),
+        pytest.param("/data/member/wal", "", marks=pytest.mark.costly),
         ("/wal", "/wal"),
-        pytest.param("/data/member/wal", "/wal", marks=pytest.mark.costly),
+        ("/data/member/wal", "/wal"),
     ],
 )
 def test_power_cut_at_any_step_loses_no_entry_and_no_file(etcd_wal, wal_dir):

@@ -51,8 +51,8 @@ def digest(parameter: Any, result: Any = None) -> int:
     ("parameter", "result", "has_digest", "has_records"),
     [
         (dict[str, set[int]], record(("number", int)), False, False),
-        (list[record()], None, True, True),  # type: ignore[misc]
-        (list[STATE], None, True, False),  # type: ignore[valid-type]
+        (list[record()], None, True, True),
+        (list[STATE], None, True, False),
         (int, record(("state", STATE)), True, False),
     ],
 )
@@ -74,7 +74,7 @@ def test_only_a_record_in_a_parameter_or_an_enum_needs_a_check(
     [
         ([with_default(1)], [with_default(2)], True),
         ([with_default(1)], [record(("number", str))], True),
-        ([Annotated[list[STATE], msgspec.Meta(max_length=1)]], [list[STATE]], True),  # type: ignore[valid-type]
+        ([Annotated[list[STATE], msgspec.Meta(max_length=1)]], [list[STATE]], True),
         ([int, record(("state", STATE), ("number", int))], [int, record(("state", STATE, STATE.NEW))], True),
         ([record(("number", int))], [record(("count", int))], False),
         ([STATE], [SWAPPED], False),
@@ -86,7 +86,7 @@ def test_digest_covers_only_what_decoding_would_not_report(first: Any, second: A
 
 
 def test_description_omits_what_has_no_record_enum_or_set() -> None:
-    types = CallTypes({"plain": dict[str, list[int]], "mixed": tuple[int, STATE]}, list[int])  # type: ignore[valid-type]
+    types = CallTypes({"plain": dict[str, list[int]], "mixed": tuple[int, STATE]}, list[int])
     assert (types.description.values["plain"], types.description.result) == (ANY, ANY)
     assert list(types.description.values["mixed"].parts) == ["1"]
     events = {"Plain": shape_of(record(("number", int))), "Changed": shape_of(record(("state", STATE)))}
@@ -112,7 +112,7 @@ def padded(size: int, **values: Shape) -> bytes:
 
 
 def test_only_a_description_above_the_limit_is_compacted_and_it_keeps_each_enum() -> None:
-    values = {"first": shape_of(STATE), "second": shape_of(list[SWAPPED]), "third": shape_of(STATE)}  # type: ignore[valid-type]
+    values = {"first": shape_of(STATE), "second": shape_of(list[SWAPPED]), "third": shape_of(STATE)}
     largest = padded(DESCRIPTION_BYTES_MAX, **values)
     assert compact_if_large(largest) == largest
     large = padded(DESCRIPTION_BYTES_MAX + 1, **values)

@@ -29,7 +29,7 @@ def lacked(*pairs: tuple[Any, Any]) -> Lacked:
         ([(struct("ab", array_like=True), struct("b", array_like=True))], "b", "a"),
         ([(struct("ab", rename="upper"), struct("A"))], "b", "a"),
         ([(struct("ab"), dict[str, int]), (struct("cd"), struct("c"))], "d", "c"),
-        ([(dict[str, struct("a")], struct("b"))], "", ""),  # type: ignore[misc]
+        ([(dict[str, struct("a")], struct("b"))], "", ""),
         ([(struct("ab"), struct("ab")), (struct("ab"), struct("a"))], "b", "a"),
     ],
 )

@@ -48,14 +48,16 @@ def test_attribute_is_found_in_each_form_and_each_container(options: dict[str, A
     [
         ({"enabled": True, "other": 5}, struct(OLD), {".other": False}),
         ([True, 5], struct(OLD, **ARRAY), {".1": False}),
-        ([{"other": 5}], list[struct(OLD)], {".other": False}),  # type: ignore[misc]
+        ([{"other": 5}], list[struct(OLD)], {".other": False}),
         ([True, 5], struct(OLD), {}),  # decoding reports the wrong type
         ({"other": 5}, struct(OLD, **ARRAY), {}),
         ({"key": {"other": 5}}, dict[str, Any], {}),
     ],
 )
-def test_sender_without_a_description_has_no_defaults(data: Any, receiver: Any, found: Any) -> None:
-    assert find(data, Any, receiver) == found
+def test_attribute_that_the_sender_has_not_described_has_no_default(
+    data: Any, receiver: Any, found: Any
+) -> None:
+    assert find(data, Any, receiver) == find(data, receiver, receiver) == found
 
 
 @pytest.mark.parametrize(

@@ -92,6 +92,9 @@ async def test_node_requests_its_join_and_starts_as_a_learner_of_that_incarnatio
     )
     assert "not now" in (await http_request(bench.dialer, "http://a:2379", "/readyz")).body.decode()
     assert bench.sim.now < 1.5
+    bench.respond(running("b", members=MEMBERS[1:]))  # the request is accepted, but has no effect yet
+    await bench.wait(2)
+    assert 10 < sum(bool(inquiry.url) for inquiry in bench.inquiries) < 30
     bench.responses["b"] = leader
     loaded = await bench.load(seconds=0.5)
     identity = loaded.start.identity
@@ -118,9 +121,13 @@ async def test_node_discards_a_report_from_before_the_inquiry_of_a_new_node(benc
         bench.respond(empty("b", member_id=22))
         return founded_with(inquiry.sender)
 
+    async def known_founder(inquiry):
+        await bench.inquire(sender=22)
+        return founded_with(inquiry.sender)
+
     bench.responses["b"] = founder_that_loses_its_disk
     assert await bench.start() is None
-    bench.respond(founded_with((await bench.inquire()).member_id))
+    bench.responses["b"] = known_founder
     assert isinstance(await bench.wait(), LoadedMember)
 
 

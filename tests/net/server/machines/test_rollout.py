@@ -1,4 +1,4 @@
-"""What a leader derives from the classes and the clocks of the members, and when it polls them."""
+"""The decisions of a leader on the classes and the clocks of the members, and the times of its polls."""
 
 from __future__ import annotations
 
@@ -222,6 +222,14 @@ async def test_failed_class_counts_only_for_a_leader_that_may_retry_it(words, fa
 
 
 @in_virtual_time
+async def test_outage_of_a_new_class_is_found_during_the_rollout_of_another():
+    cluster = Cluster("2o 2o 2o")
+    cluster.leader.record_problem("other", "an error")
+    async with cluster.polling():
+        assert list(cluster.leader.unavailable_machines()) == ["other"]
+
+
+@in_virtual_time
 async def test_with_authentication_only_a_reader_of_the_state_gets_the_details():
     cluster = Cluster("x 2 3")
     cluster[2].rollout.record_problem("shop", "a secret")
@@ -255,8 +263,8 @@ async def test_member_that_cannot_read_the_state_logs_that_once_and_forgets_its_
 
 @in_virtual_time
 async def test_outage_lasts_until_the_next_leader_has_heard_from_the_members():
-    async with Cluster("2 3 -").polling(1.5) as cluster:
-        cluster[2].delay = 5
+    async with Cluster("2 3 - -L").polling(1.5) as cluster:
+        cluster[4].delay = 5
         new_term(cluster)
         await trio.sleep(0.5)
         assert cluster[3].rollout.unavailable_machines() and not cluster.leader.is_unavailable("shop")

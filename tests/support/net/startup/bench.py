@@ -205,5 +205,5 @@ def on_bench(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         assert sim.failures == []
 
     _, *parameters = inspect.signature(test).parameters.values()
-    run_test.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    run_test.__signature__ = inspect.Signature(parameters)
     return run_test
