@@ -66,13 +66,14 @@ AREAS: Final = {
         " net/startup/migrate.py",
         "tests/core/test_start.py tests/core/test_revision_raise.py tests/net/config/test_directory_format.py"
         " tests/net/config/test_side_files.py tests/net/startup tests/net/membership tests/net/test_member.py"
-        " tests/net/storage/test_data_format.py tests/net/storage/test_durable_names.py",
+        " tests/net/storage/test_data_format.py tests/net/storage/test_durable_names.py"
+        " tests/net/config/test_data_directory.py",
     ),
     "evolution": Area(
         "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"
         " net/statemachine/values/binary.py net/statemachine/values/call_types.py"
         " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
         " net/server/machines/rollout.py",
-        "tests/net/statemachine/test_*.py",
+        "tests/net/statemachine/test_*.py tests/net/server/machines",
     ),
 }

@@ -22,6 +22,7 @@ import pytest
 
 from tercet.jepsen_like.mutations.mutation import Mutation
 from tercet.net.common.portable import process_activity
+from tercet.sim.search.hypothesis_calls import freeze_heap
 
 from .source import loaded_functions
 
@@ -90,6 +91,7 @@ class Runner:
             # The first draw reads the constants of all modules, which each child would repeat.
             hypothesis.find(hypothesis.strategies.integers(), bool)
             loaded_functions()
+            freeze_heap()  # each child would otherwise do so in its first simulated run
             gc.freeze()
             with pytest.MonkeyPatch.context() as patch:
                 # A harmless mutant can hide a planted bug, so a test that plants one is skipped.
