@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 import os
 import resource
@@ -92,7 +91,6 @@ class Runner:
             hypothesis.find(hypothesis.strategies.integers(), bool)
             loaded_functions()
             freeze_heap()  # each child would otherwise do so in its first simulated run
-            gc.freeze()
             with pytest.MonkeyPatch.context() as patch:
                 # A harmless mutant can hide a planted bug, so a test that plants one is skipped.
                 patch.setattr(Mutation, "apply", property(lambda _: pytest.skip, lambda *_: None))
