@@ -181,6 +181,9 @@ class HostThread:
         self._result: outcome.Outcome[Any] | None = None  # of the request, and finally of ``thread.run``
         self._cancelled_on_death = trio.CancelScope()  # around the task's waits
 
+        #: It runs, or has lost its turn where its data may be inconsistent: by a preemption, in a file call,
+        #: or inside an asyncio callback. It is False while the thread waits for a socket, a lock or a timer.
+        self.is_in_step = False
         self._is_killed = False  # each further system call raises ``ProcessDied``
         self._is_frozen = False  # the real thread is blocked forever; see ``freeze``
         self._has_returned = False  # ``thread.run`` has ended
@@ -372,6 +375,7 @@ class HostThread:
         kernel = self.kernel
         # From here on, simulated system calls treat this thread as their caller.
         kernel.running_thread = self
+        self.is_in_step = True
         kernel.turns += 1
         # The guard that rejects real system calls applies only to the thread that is running.
         escape_guard.hand_over(self.real_thread.ident or 0)
@@ -477,6 +481,16 @@ class HostThread:
             with suppress(BaseException):
                 coroutine.close()
                 return
+
+    def end_step(self, call: str) -> None:
+        """Note that the thread is about to wait in ``call``. That ends its step, except in a callback."""
+        loop = asyncio._get_running_loop()
+        self.is_in_step = loop is not None and (call != "select" or asyncio.current_task(loop) is not None)
+
+    def wait_between_steps(self, call: str, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Call ``end_step``, and then ``await_on_trio``."""
+        self.end_step(call)
+        return self.await_on_trio(function, *args)
 
     def await_on_trio(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Block this thread while its Trio task awaits ``function(*args)``, and return or raise the result.

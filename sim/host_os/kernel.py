@@ -16,7 +16,9 @@ import math
 import os
 import stat
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any, Final, Protocol, TypeVar
 
@@ -137,6 +139,10 @@ class Description:
         """Release the object after its last descriptor was closed."""
 
 
+class LockHeld(BaseException):
+    """Code in ``Kernel.observing`` would have to wait for a lock."""
+
+
 class CallRecorder(Protocol):
     """Records calls for a failure report. Each method returns ``perform()``, which makes the call."""
 
@@ -196,6 +202,12 @@ class Kernel(ThreadTable):
         self.on_close: list[Callable[[Description, Process], None]] = []
         #: Receives the programs' calls. It is None except in the run that a failure report shows.
         self.call_log: CallRecorder | None = None
+        #: Called in a thread whose sleep or timeout has expired.
+        self.on_timeout: Callable[[], None] = lambda: None
+        #: Called when a program has returned, just before its process ends.
+        self.on_return: Callable[[], None] = lambda: None
+        #: The caller is inside ``observing``.
+        self.is_observing = False
         #: By host, the ``SavedFiles`` with which its disk starts.
         self.saved_files: dict[str, Any] = {}
         #: Called right before a command starts.
@@ -223,6 +235,31 @@ class Kernel(ThreadTable):
         if state is None:
             state = self._states.setdefault(process, ProcessState(process))
         return state
+
+    def end_timeout(self) -> None:
+        """Note that a sleep or a timeout of the calling thread has expired."""
+        self.durations.add_wake_up()  # a real wait always outlasts its timeout
+        self.on_timeout()
+
+    def is_between_steps(self, process: Process, caller: HostThread | None) -> bool:
+        """Return whether no thread of a process is in a step. ``caller`` has just ended its own."""
+        threads = (self.threads[id(thread)] for thread in self.state(process).threads)
+        return not any(thread.is_in_step for thread in threads if thread is not caller)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Let the body read clocks and take free locks without any effect on the run, even in a thread.
+
+        The body counts as a Trio task. If it needs a lock that is held, it gets ``LockHeld``.
+        """
+        saved = (self.running_thread, self.due_faults, self.is_observing)
+        self.running_thread = None
+        self.due_faults = {}
+        self.is_observing = True
+        try:
+            yield
+        finally:
+            self.running_thread, self.due_faults, self.is_observing = saved
 
     def is_exit_explained_by_disk_fault(self, process: Process, error: BaseException) -> bool:
         """Return whether a scheduled disk fault has caused an unhandled error of a process.
@@ -561,7 +598,9 @@ def start_due_faults() -> None:
         thread.wait_unless_hurried(trio.lowlevel.checkpoint)
 
 
-def block(call: str, ready: Callable[[], object], seconds: float | None, *queues: WaitQueue) -> bool:
+def block(
+    call: str, ready: Callable[[], object], seconds: float | None, *queues: WaitQueue, ends_step: bool = True
+) -> bool:
     """Block the calling thread until ``ready()`` is true, and return True. Return False after a timeout.
 
     Args:
@@ -569,6 +608,7 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
         ready: The condition. For a plain sleep, pass ``NEVER_READY``.
         seconds: The timeout on the host's monotonic clock, or None for no limit.
         queues: ``ready`` is evaluated again whenever one of these fires.
+        ends_step: False for a file call, after which the thread goes on with the same work.
 
     Raises:
         Escape: The caller is a Trio task and would have to wait.
@@ -587,19 +627,24 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
         )
     # Only the main thread handles signals, and not while C code such as SQLite has made the call.
     handles_signals = thread.is_main and not thread.state.defers_handlers
+    wait = partial(thread.wait_between_steps, call) if ends_step else thread.await_on_trio
     if handles_signals:
-        is_ready = _block_interruptibly(thread, ready, seconds, queues)
+        is_ready = _block_interruptibly(thread, wait, ready, seconds, queues)
     else:
-        is_ready = thread.await_on_trio(until, ready, seconds, queues)
+        is_ready = wait(until, ready, seconds, queues)
     if not is_ready:
-        current_kernel().durations.add_wake_up()
+        current_kernel().end_timeout()
     # Another thread may have used ``PyThreadState_SetAsyncExc`` on this one during the wait.
     thread.raise_pending_error()
     return is_ready
 
 
 def _block_interruptibly(
-    thread: HostThread, ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]
+    thread: HostThread,
+    wait: Callable[..., bool],
+    ready: Callable[[], object],
+    seconds: float | None,
+    queues: Iterable[WaitQueue],
 ) -> bool:
     """Perform the wait of ``block`` in a main thread, and run its signal handlers as signals arrive.
 
@@ -612,7 +657,7 @@ def _block_interruptibly(
     seconds_left = seconds
     while True:
         condition = state.ready_or_signalled(ready)
-        was_woken = thread.await_on_trio(until, condition, seconds_left, (*queues, state.signalled))
+        was_woken = wait(until, condition, seconds_left, (*queues, state.signalled))
         if not was_woken:
             return False
         # The wait ends for a signal or for ``ready()``. Without a signal, it was the latter.

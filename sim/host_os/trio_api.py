@@ -235,7 +235,7 @@ def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
     # The main thread is about to block, so a task has to run its signal handlers meanwhile.
     if thread.is_main:
         function = partial(signals.run_as_main, function)
-    return thread.await_on_trio(function, *args)
+    return thread.wait_between_steps("trio.run", function, *args)
 
 
 def from_thread_run_sync(function: Callable[..., T], *args: Any, **_: object) -> T:

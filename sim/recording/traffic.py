@@ -11,16 +11,19 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from ..cluster import port_of
 from ..common.objects import ObjectId
 from ..protocols import Protocol
 from ..protocols.decoders import GREETING_BYTES, recognize
-from ..world.connection import Ending, Endpoint
+from ..world.connection import TLS_HANDSHAKE_STARTS, Ending, Endpoint
 from ..world.host import Process
+from .causes import CauseSource, Origin, Receipt
 from .timeline import SourceLine
 
 #: The memory for all connections. Beyond it, the recording of the oldest ones is discarded.
 _BYTES_MAX: Final = 64 << 20
 _BYTES_PER_CALL: Final = 400  # for the record of one send or read
+_NO_ORIGIN: Final = Origin()
 _ENDINGS: Final = {
     Ending.CLOSED: "{} closed the connection",
     Ending.PROCESS_ENDED: "the process on {} ended",
@@ -47,13 +50,18 @@ class Author(NamedTuple):
     objects: tuple[ObjectId, ...] = ()  # its task of ``spread``, if any
 
 
-class _Transfer(NamedTuple):
+class Transfer(NamedTuple):
+    """One send or read."""
+
     end: int  # the position in the stream after its last byte
     moment: Moment
     author: Author | None  # only for what a client sends
+    # Only the run for a report has the causes.
+    origin: Origin = _NO_ORIGIN  # of a send
+    receipt: Receipt | None = None  # of a read
 
 
-def _first_reaching(transfers: list[_Transfer], byte_count: int) -> int:
+def _first_reaching(transfers: list[Transfer], byte_count: int) -> int:
     """Return the index of the transfer that brought the total to at least ``byte_count``, or the length."""
     return bisect_left(transfers, byte_count, key=lambda transfer: transfer.end)
 
@@ -76,8 +84,10 @@ class RecordedEnd:
         self.stream = bytearray()
         #: How and when this end was closed; None while it is open.
         self.ending: RecordedEnding | None = None
-        self._sends: list[_Transfer] = []  # of ``stream``
-        self._reads: list[_Transfer] = []  # of the peer's stream
+        #: The sends of ``stream``.
+        self.sends: list[Transfer] = []
+        #: Its reads of the peer's stream.
+        self.reads: list[Transfer] = []
 
     @property
     def host(self) -> str:
@@ -92,40 +102,44 @@ class RecordedEnd:
     @property
     def send_moments(self) -> list[Moment]:
         """When it has made each of its sends."""
-        return [send.moment for send in self._sends]
+        return [send.moment for send in self.sends]
 
     @property
     def send_ends(self) -> list[int]:
         """How many bytes it had sent after each of its sends."""
-        return [send.end for send in self._sends]
+        return [send.end for send in self.sends]
 
     def sent_at(self, position: int) -> Moment:
         """Return when it had sent ``position`` bytes, which is at most the length of ``stream``."""
-        return self._sends[_first_reaching(self._sends, position)].moment
+        return self.sends[_first_reaching(self.sends, position)].moment
 
     def author_of(self, position: int) -> Author:
         """Return the code that sent the byte at ``position``."""
-        return self._sends[_first_reaching(self._sends, position + 1)].author or Author(self.process.name)
+        return self.sends[_first_reaching(self.sends, position + 1)].author or Author(self.process.name)
 
     def read_at(self, position: int) -> Moment | None:
         """Return when it had read ``position`` bytes of the peer's stream, or None if it never had."""
-        index = _first_reaching(self._reads, position)
-        return self._reads[index].moment if index < len(self._reads) else None
+        index = _first_reaching(self.reads, position)
+        return self.reads[index].moment if index < len(self.reads) else None
 
     def on_send(self, data: bytes) -> None:
         connection = self._connection
         if not connection.is_recorded:
             return
         self.stream += data
-        author = connection.traffic.author() if self is connection.client else None
-        self._sends.append(_Transfer(len(self.stream), connection.traffic.moment(), author))
+        traffic = connection.traffic
+        author = traffic.author() if self is connection.client else None
+        origin = _NO_ORIGIN if traffic.causes is None else traffic.causes.on_send()
+        self.sends.append(Transfer(len(self.stream), traffic.moment(), author, origin))
         connection.grow(len(data))
 
     def on_read(self, count: int) -> None:
         connection = self._connection
         if connection.is_recorded:
-            end = count + (self._reads[-1].end if self._reads else 0)
-            self._reads.append(_Transfer(end, connection.traffic.moment(), None))
+            end = count + (self.reads[-1].end if self.reads else 0)
+            traffic = connection.traffic
+            receipt = traffic.causes.on_read() if traffic.causes is not None and count else None
+            self.reads.append(Transfer(end, traffic.moment(), None, receipt=receipt))
             connection.grow(0)
 
     def on_end(self, ending: Ending) -> None:
@@ -135,14 +149,16 @@ class RecordedEnd:
     def clear(self) -> None:
         """Release the memory of the recording."""
         self.stream.clear()
-        self._sends.clear()
-        self._reads.clear()
+        self.sends.clear()
+        self.reads.clear()
 
 
 class RecordedConnection:
     """Both ends of one connection."""
 
-    def __init__(self, traffic: Traffic, client: Process, server: Process) -> None:
+    def __init__(self, traffic: Traffic, client: Process, server: Process, port: int = 0) -> None:
+        #: That of the server.
+        self.port = port
         #: The recording to which it belongs.
         self.traffic = traffic
         #: The end that has connected.
@@ -170,7 +186,7 @@ class RecordedConnection:
         is_greeting_complete = len(self.client.stream) >= GREETING_BYTES or bool(self.server.stream)
         if self.protocol is None and is_greeting_complete:
             self.protocol = recognize(bytes(self.client.stream[:GREETING_BYTES]))
-            if self.protocol is None and not self.traffic.keeps_unknown:
+            if self.protocol is None and not self.traffic.keeps(self.client.stream):
                 self.traffic.discard(self)
         while self.traffic.size > _BYTES_MAX:
             self.traffic.discard_for_space()
@@ -183,6 +199,7 @@ class Traffic:
         moment: Returns the present moment.
         author: Returns the code that is making the current call, or None if no program is.
         keeps_unknown: Also record the connections that speak no known protocol.
+        causes: If it is not None, also record the cause of each send, and the user's own protocols.
     """
 
     def __init__(
@@ -191,9 +208,11 @@ class Traffic:
         author: Callable[[], Author | None],
         *,
         keeps_unknown: bool = False,
+        causes: CauseSource | None = None,
     ) -> None:
         """Start without connections. ``watch`` adds one."""
-        self.keeps_unknown = keeps_unknown
+        self._keeps_unknown = keeps_unknown
+        self.causes = causes
         self.moment = moment
         self.author = author
         #: The recorded connections, oldest first.
@@ -205,9 +224,15 @@ class Traffic:
         #: How many connections were discarded for lack of space.
         self.dropped = 0
 
+    def keeps(self, requests: bytearray) -> bool:
+        """Return whether to go on recording a connection whose protocol has no decoder."""
+        return self._keeps_unknown or (
+            self.causes is not None and not requests.startswith(TLS_HANDSHAKE_STARTS)
+        )
+
     def watch(self, client: Endpoint, server: Endpoint) -> None:
         """Record a new connection."""
-        connection = RecordedConnection(self, client.process, server.process)
+        connection = RecordedConnection(self, client.process, server.process, port_of(server)[1])
         self.connections[connection] = None
         client.observer = connection.client
         server.observer = connection.server

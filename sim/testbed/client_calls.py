@@ -39,6 +39,8 @@ _VALUE_CHARACTERS_MAX: Final = 120
 _SCOPES: Final = ("lock", "semaphore")
 _READS: Final = ("get", "entry", "range", "members", "status", "health")
 _CALL_OPTIONS: Final = ("held", "idempotency_key")
+#: The latest call that the current task, or the one that has started it, has begun. It may have ended.
+CURRENT_CALL: ContextVar[CallEvent] = ContextVar("current call")
 _IN_CALL: ContextVar[bool] = ContextVar("in a client call", default=False)
 #: The line of an asyncio task or a thread for which the current Trio task makes a call.
 _BRIDGED_LINE: ContextVar[SourceLine | None] = ContextVar("bridged line", default=None)
@@ -134,6 +136,7 @@ def _reported(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], Non
         return
     event, finish = timeline.begin_call(CURRENT_PROCESS.get().host.name, text)
     event.objects = calling_task()
+    CURRENT_CALL.set(event)
     try:
         yield event, finish
     except (trio.Cancelled, asyncio.CancelledError, GeneratorExit, ProcessDied):

@@ -17,15 +17,16 @@ from ..story.wrapping import wrapped
 from .own_code import is_own, source_line
 
 
-class AwaitObserver(ExitStack, trio.abc.Instrument):
-    """Reports each time that such a task begins to wait at another line. It observes until it is closed.
+class AwaitObserver(trio.abc.Instrument):
+    """Reports each time that such a task begins to wait at another line.
 
     Args:
         on_await: Called in the task's context with the user's lines that wait, the outermost first.
+        patches: Closing it ends the observation.
     """
 
-    def __init__(self, on_await: Callable[[list[SourceLine]], None]) -> None:
-        super().__init__()
+    def __init__(self, on_await: Callable[[list[SourceLine]], None], patches: ExitStack) -> None:
+        self._patches = patches
         self._on_await = on_await
         self._is_started = False
         self._lines_by_task: WeakKeyDictionary[object, list[SourceLine]] = WeakKeyDictionary()
@@ -35,7 +36,7 @@ class AwaitObserver(ExitStack, trio.abc.Instrument):
         if not self._is_started:
             self._is_started = True
             trio.lowlevel.add_instrument(self)
-            self.enter_context(wrapped(asyncio.Handle, "_run", self._run_asyncio_callback))
+            self._patches.enter_context(wrapped(asyncio.Handle, "_run", self._run_asyncio_callback))
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Report the await at which a Trio task has stopped."""

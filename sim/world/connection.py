@@ -34,7 +34,7 @@ _NOTE_FAILURE = 0x21
 #: How the digest records the failure of a connection. macOS and Windows have other numbers.
 _LINUX_ERRNO = {errno.ECONNRESET: 104, errno.ETIMEDOUT: 110}
 #: The type and version of a handshake record, and of the ChangeCipherSpec that precedes an encrypted one.
-_TLS_HANDSHAKE_STARTS = (b"\x16\x03\x01", b"\x16\x03\x03", b"\x14\x03\x03")
+TLS_HANDSHAKE_STARTS = (b"\x16\x03\x01", b"\x16\x03\x03", b"\x14\x03\x03")
 _TLS_HEADER_BYTES = 5  # a type, a version and a 2-byte length (RFC 8446, section 5.1)
 _CHUNK_GAP = 50_000  # ns between the two parts of a split delivery
 _PIECES_PER_SECOND = 10  # segments per second on a bandwidth-limited link
@@ -43,7 +43,7 @@ _PACKET_BYTES = 1460  # minimum segment size on such a link
 
 def is_tls_handshake(data: bytes) -> bool:
     """Return whether ``data`` consists of whole TLS records, the first of which belongs to a handshake."""
-    if not data.startswith(_TLS_HANDSHAKE_STARTS):
+    if not data.startswith(TLS_HANDSHAKE_STARTS):
         return False
     position = 0
     while position < len(data):

@@ -167,6 +167,7 @@ def test_only_known_modules_use_trio_internals() -> None:
         "sim/engine/fast_scheduler.py",
         "sim/engine/origins.py",
         "sim/engine/seeds.py",
+        "sim/testbed/trio_clocks.py",
     ]
 
 

@@ -496,7 +496,7 @@ def _wait_for_import_lock(interpreter: Interpreter, name: str) -> None:
     interpreter.awaited_module_by_thread[caller] = name
     try:
         no_timeout = None
-        block("import", is_lock_free, no_timeout, interpreter.import_ended)
+        block("import", is_lock_free, no_timeout, interpreter.import_ended, ends_step=False)
     finally:
         del interpreter.awaited_module_by_thread[caller]
 

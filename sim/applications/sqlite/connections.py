@@ -93,7 +93,7 @@ class _Mutex:
         if is_held_by_other:
             call = "a call of an SQLite connection in use"  # for the error if the caller cannot wait
             no_timeout = None
-            block(call, lambda: self._acquisitions == 0, no_timeout, self._released)
+            block(call, lambda: self._acquisitions == 0, no_timeout, self._released, ends_step=False)
         self._holder = caller
         self._acquisitions += 1
 

@@ -170,7 +170,13 @@ class _LockManager:
         self._blocked_requests.append((table, wanted))
         try:
             no_timeout = None
-            block(call, lambda: table.first_conflict(wanted) != blocker, no_timeout, table.changed)
+            block(
+                call,
+                lambda: table.first_conflict(wanted) != blocker,
+                no_timeout,
+                table.changed,
+                ends_step=False,
+            )
         finally:
             self._blocked_requests.remove((table, wanted))
 

@@ -39,7 +39,7 @@ from ...engine.escape_guard import is_guarded_thread
 from ...engine.origins import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, tested_frame
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..host_thread import HostThread
-from ..kernel import Kernel, block, current_kernel, current_process, machine_of, start_due_faults
+from ..kernel import Kernel, LockHeld, block, current_kernel, current_process, machine_of, start_due_faults
 from ..native_threads import is_native_thread
 from ..preemption import locate
 from ..waiting import NEVER_READY, WaitQueue, until, with_slack
@@ -218,6 +218,8 @@ class LockTable:
         Raises:
             Escape: The caller is a Trio task, which cannot block.
         """
+        if self.kernel.is_observing:
+            raise LockHeld
         clock = machine_of(current_process()).clock
         is_lock = not isinstance(lock_or_queue, _QUEUE_TYPES)
         deadline_ns = None
@@ -238,7 +240,7 @@ class LockTable:
             if deadline_ns is not None:
                 seconds_left = (deadline_ns - clock.monotonic_ns()) / 1e9
                 if seconds_left <= 0:
-                    self.kernel.durations.add_wake_up()  # a real wait always outlasts its timeout
+                    self.kernel.end_timeout()
                     return False
             self._sleep_until_woken(
                 lock_or_queue,
@@ -280,6 +282,7 @@ class LockTable:
                 self.record_wait_and_check_deadlock(
                     thread, lock_or_queue, is_with_statement=is_with_statement
                 )
+            thread.end_step("acquire")
             # ``until`` tests its condition whenever one of the given queues fires. The simulator may also end
             # the sleep early ("hurry"), which is harmless, because the caller tries again in a loop.
             if handles_signals:
@@ -1112,8 +1115,10 @@ def _restore_methods() -> None:
     # ``_replace_methods`` has added a property to ``Condition`` for each of these names. Where the class had
     # a method of that name (``own_method``), the property has overwritten it.
     for name, own_method in _CONDITION_METHODS.items():
-        delattr(threading.Condition, name)
-        if own_method is not None:
+        # A real thread may be waiting on a condition, so a method must not be missing even for an instant.
+        if own_method is None:
+            delattr(threading.Condition, name)
+        else:
             setattr(threading.Condition, name, own_method)
     for cls, methods in _SIMULATED_METHODS.items():
         set_methods(cls, {name: _REAL_METHODS[cls][name] for name in methods})

@@ -212,6 +212,6 @@ def sleep(seconds: float) -> None:
         thread = current_kernel().running_thread
         if thread is not None:
             # ``block`` returns at once for 0 s, so give up the turn explicitly.
-            thread.await_on_trio(trio.lowlevel.checkpoint)
+            thread.wait_between_steps("time.sleep", trio.lowlevel.checkpoint)
     # ``with_slack`` lengthens a very short sleep to Linux's timer slack of 50 µs.
     block("time.sleep", NEVER_READY, with_slack(seconds))

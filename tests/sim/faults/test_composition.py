@@ -237,3 +237,28 @@ def test_clock_offset_outlasts_another_fault(other: str) -> None:
         assert round(await world.host("c1").run(lambda: time.time()) - time.time()) == 0
 
     SimulatedWorld(1, clients=1).run(test)
+
+
+def test_program_that_is_paused_when_the_test_ends_does_not_fail_it() -> None:
+    """Some of its tasks are then cancelled, while others die."""
+
+    async def listen() -> None:
+        await trio.serve_tcp(lambda stream: trio.Event().wait(), 7)
+
+    async def node() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listen)
+            while True:
+                async with await trio.open_tcp_stream("other", 7):
+                    await trio.sleep(0.1)
+
+    async def test(world: SimulatedWorld) -> bool:
+        world.host("other", listen)
+        world.host("node", node)
+        await trio.sleep(0.05)
+        world.inflict("pause-at-step", "node", amount=step)
+        await trio.sleep(0.5)
+        return any("is paused in" in event.text for event in world.timeline)
+
+    for step in range(1, 13):  # noqa: B007
+        assert SimulatedWorld(0).run(test)

@@ -29,6 +29,7 @@ import tercet
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.preemption import Preempt, Preemptor
+from tercet.sim.host_os.process import thread_locks
 from tercet.sim.host_os.process.thread_locks import Deadlock
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
@@ -422,3 +423,26 @@ def test_polling_through_a_worker_thread_is_charged_time(calls: int, on_trio: bo
         assert 0.01 <= world.now < 0.05
 
     SimulatedWorld(1).run(test)
+
+
+def test_condition_of_a_real_thread_has_its_methods_at_each_line_of_the_end_of_a_run() -> None:
+    condition = threading.Condition(threading.Lock())
+    lines = []
+
+    def use_condition(frame: Any, event: str, _: object) -> Any:
+        if frame.f_code.co_name == "_restore_methods":
+            lines.append(
+                all(hasattr(condition, name) for name in ("_acquire_restore", "_is_owned", "acquire"))
+            )
+            return use_condition
+        return None
+
+    tracer = sys.gettrace()
+    thread_locks._replace_methods()
+    sys.settrace(use_condition)
+    try:
+        thread_locks._restore_methods()
+    finally:
+        sys.settrace(tracer)
+    assert len(lines) > 10
+    assert all(lines)
