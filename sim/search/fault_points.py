@@ -30,7 +30,7 @@ from .stages import is_power_cut
 
 T = TypeVar("T")
 
-_DOWNTIME_MS: Final = 20  # short, so that the rest of the test sees the restarted program
+DOWNTIME_MS: Final = 20  # short, so that the rest of the test sees the restarted program
 #: After a restart, this many operations count as the recovery, and so do all from code that only it runs.
 _RECOVERY_OPERATIONS: Final = 6
 
@@ -71,7 +71,7 @@ class FaultPoint(NamedTuple):
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
         # A fault that only fails one file call has no duration. After a crash, the host stays down briefly.
-        duration = 0 if KINDS[kind].acts_on == "file call" else _DOWNTIME_MS
+        duration = 0 if KINDS[kind].acts_on == "file call" else DOWNTIME_MS
         # The fault is started by a trigger: it waits for the ``count``-th ``event`` on ``host``. With a
         # trigger, ``at`` is the time from which those events are counted.
         return Fault(

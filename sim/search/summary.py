@@ -1,6 +1,6 @@
 """Report what a passing search has covered, so that the user knows what the pass means.
 
-``point_coverage`` counts the faults at requests and file calls.
+``point_coverage`` counts the faults at requests and file calls, and ``protocol_search`` those at servers.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from ..faults.catalog import KINDS
 from ..recording.timeline import FaultEvent
 from .plan import format_plan_fault
 from .point_coverage import PointCoverage
+from .protocol_search import ProtocolCoverage
 from .runs import SimulationResult
 from .sometimes import SituationCounts
 from .stages import is_power_cut
@@ -38,6 +39,8 @@ class Summary:
         self.situations = SituationCounts()
         #: Describes the run that was in progress when the time was up, or is None.
         self.stopped_run: str | None = None
+        #: How often the runs have called the invariants of ``world.always``.
+        self._invariant_checks = 0
         #: The kinds of fault and preemption that have taken effect in any run.
         self._fired_kinds: set[str] = set()
         #: The faults of a replayed plan that have fired in none of its runs, in their text form.
@@ -54,6 +57,8 @@ class Summary:
         self._periods: set[float] = set()
         #: Receives the faults at requests and file calls.
         self.points = PointCoverage()
+        #: Receives the link cuts and the faults at quorums.
+        self.protocol = ProtocolCoverage()
 
     def add_run(self, result: SimulationResult) -> None:
         """Count a run, unless ``hypothesis.assume`` has discarded it."""
@@ -61,6 +66,7 @@ class Summary:
             return
         self.runs += 1
         self.situations.add(dict.fromkeys(result.situations, 1))
+        self._invariant_checks += result.invariant_checks
         self._fired_kinds |= result.fired
         self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
         self._trusted_resources |= result.trusted
@@ -100,6 +106,8 @@ class Summary:
         else:
             parts.append(f"faults that fired: {', '.join(sorted(self._fired_kinds)) or 'none'}")
         parts += self._describe_longest_faults()
+        if self._invariant_checks:
+            parts.append(f"invariants checked {self._invariant_checks:,} times")
         parts += self._describe_situations(self.situations.required)
         # Warn that no power cut was tried with POSIX's weaker guarantees.
         if self._assumed_file_systems and "posix" not in self._assumed_file_systems:
@@ -112,7 +120,7 @@ class Summary:
             parts.append(f"not checked: {self.stopped_run}")
         if self._unfired_faults:
             parts.append(f"not checked: replayed faults that never fired: {', '.join(self._unfired_faults)}")
-        return "\n  ".join(["; ".join(parts), *self.points.lines()])
+        return "\n  ".join(["; ".join(parts), *self.protocol.lines(), *self.points.lines()])
 
     def _describe_longest_faults(self) -> list[str]:
         """Return phrases on the longest pause and partition, and on a possible lease that is longer."""
@@ -135,7 +143,7 @@ class Summary:
 
     def details(self) -> list[str]:
         """Return the lines for verbose output, which list the requests, source lines and faults."""
-        lines = self.points.details()
+        lines = self.protocol.details() + self.points.details()
         lines += self._describe_situations(self.situations.others)
         # With fewer kinds, the summary already names them.
         if len(self._fired_kinds) > _FAULT_NAMES_MAX:

@@ -90,6 +90,20 @@ async def test_same_failing(world):
 async def test_same_with_set_up(world):
     assert await world.host("a").run(Path("file").read_text) == "text"
 
+async def relay(peers):
+    with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as socket:
+        while True:
+            await trio.sleep(0.4)
+            for peer in peers:
+                await socket.sendto(b"hello", (peer, 7))
+
+@tercet.simulate(setup=write, faults="link,kill", longest_fault=1, seeds=3)
+async def test_same_with_servers_of_its_own(world):
+    for name in "abc":
+        world.host(name, relay, [peer for peer in "abc" if peer != name])
+    world.host("client", relay, "abc")
+    await trio.sleep(1)
+
 @with_seeds
 async def test_serial_variable(world):
     if world._sim.seed > 1:
@@ -189,12 +203,14 @@ def run_session(directory: Path, *arguments: str) -> Session:
 def test_runs_and_shrunk_failure_do_not_depend_on_the_workers(tmp_path: Path) -> None:
     serial = run_session(tmp_path, "-k", "test_same", "--tercet-jobs=1")
     parallel = run_session(tmp_path, "-k", "test_same")
-    assert "1 failed, 2 passed" in parallel.output
+    assert "1 failed, 3 passed" in parallel.output
     assert "one core" not in parallel.output
     assert parallel.runs == serial.runs
     assert re.findall("--tercet-replay.*", parallel.output) == re.findall("--tercet-replay.*", serial.output)
     assert not serial.phases
-    for line in ("passing[1] searching", "failing shrinking", "set_up searching"):
+    for line in ("links between servers: cut 6 of 6", "runs aimed at quorums of a, b, c"):
+        assert line in parallel.output
+    for line in ("passing[1] searching", "failing shrinking", "set_up searching", "its_own searching"):
         assert line in parallel.phases
 
 
