@@ -101,6 +101,7 @@ nav:
       - Test your code in the simulator: testing.md
       - Control the search: search.md
       - Check linearizability with Hypothesis: linearizability.md
+      - Test your own protocol: protocols.md
       - Test other applications:
           - Test your web application: web-application.md
           - Find a bug in your own system: find-a-bug.md

@@ -86,7 +86,7 @@ class _Run:
             distance = 0 if latest[0] is self.changes[-1] else 1
             yield distance, latest[0]
             yield from ((distance, message) for message in self._causes_of(latest[0]))
-            yield from ((1, change) for change in latest[1:])
+            yield from ((1, change) for change in latest[1:] if not change.is_first)
         read = [message for message in self._messages.values() if message.read_at is not None]
         for last in sorted(read, key=lambda message: message.read_at or 0)[-_LAST_MESSAGES:]:
             yield from ((2 if self.changes else 0, step) for step in (last, *self._causes_of(last)))

@@ -15,7 +15,7 @@ import pytest
 from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutput
 
 from tests.support.paths import ROOT
-from tests.support.user_pytest import run_pytest
+from tests.support.user_pytest import apply_diff, assert_report_includes, run_pytest
 
 PAGES = ("testing.md", "search.md", "concepts/simulation.md", "reference/simulated-tests.md")
 GUIDE = "".join((ROOT / "docs" / name).read_text() for name in PAGES)
@@ -95,20 +95,6 @@ def block(language: str, text: str) -> str:
     """Return the only block of the guide in this language that contains ``text``."""
     (match,) = (candidate for candidate in blocks(language) if text in candidate)
     return match
-
-
-def apply_diff(example: str, diff: str) -> str:
-    lines = diff.splitlines(keepends=True)
-    before = "".join(line[1:] for line in lines if not line.startswith("+"))
-    after = "".join(line[1:] for line in lines if not line.startswith("-"))
-    return example.replace(before, after)
-
-
-def assert_report_includes(output: str, excerpt: str) -> None:
-    shown = [line.strip() for line in excerpt.splitlines()]
-    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
-    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
-    assert [line for line in printed if line in shown] == shown, output
 
 
 def test_each_output_of_the_guide_has_a_test_here() -> None:

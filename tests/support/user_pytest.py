@@ -18,3 +18,17 @@ def run_pytest(directory: Path, *arguments: str) -> str:
     )  # fmt: skip
     # Whether a search shows its progress depends on the speed of the machine.
     return done.stdout + re.sub(r"\n?.* \[[\w-]+: .* in \d+ s.*\]\n", "", done.stderr)
+
+
+def apply_diff(example: str, diff: str) -> str:
+    lines = diff.splitlines(keepends=True)
+    before = "".join(line[1:] for line in lines if not line.startswith("+"))
+    after = "".join(line[1:] for line in lines if not line.startswith("-"))
+    return example.replace(before, after)
+
+
+def assert_report_includes(output: str, excerpt: str) -> None:
+    shown = [line.strip() for line in excerpt.splitlines()]
+    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
+    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
+    assert [line for line in printed if line in shown] == shown, output
