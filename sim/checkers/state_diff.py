@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from tercet.core.mvcc.record import Record
+from tercet.core.mvcc.record import Record, make_record
 from tercet.core.wire.proto import kv_pb2
 
 from ..common.objects import Component, ObjectId, key_text
 from ..common.violation import Discrepancy
+from .digests import Digest
 
 #: The keys that lead to a part of a result of ``state_dump.dump``. That of an attribute begins with ".".
 _Path: TypeAlias = tuple[Any, ...]
@@ -158,12 +159,28 @@ def _describe_value(value: object) -> str:
     if isinstance(value, Record):
         if not value.version:
             return "a tombstone"
-        data = kv_pb2.KeyValue.FromString(value.data or b"").value
+        data = _value_in(value)
         lease = f", lease {value.lease}" if value.lease else ""
         return f"version {value.version}, created at {value.create_revision}{lease}, value {data!r}"
     if isinstance(value, dict) and all(isinstance(key, str) and key.startswith(".") for key in value):
         return "(" + ", ".join(f"{key[1:]} {field!r}" for key, field in value.items()) + ")"
     return repr(value)
+
+
+def _value_in(record: Record) -> bytes | Digest:
+    """Return the value in a dumped record. The checksum of a large one also covers the other fields."""
+    data: bytes | Digest | None = record.data
+    if not isinstance(data, Digest):
+        return kv_pb2.KeyValue.FromString(data or b"").value
+    # Protobuf cannot parse a truncated message. The value follows these fields, its tag and its length.
+    fields = make_record(record.key, record.create_revision, record.mod_revision, 0, record.version, b"", 0)
+    start = len(fields.data or b"") + 1
+    size = 0
+    for position, byte in enumerate(data.head[start:]):
+        size |= (byte & 0x7F) << 7 * position
+        if byte < 0x80:
+            return Digest(size, data.checksum, data.head[start + position + 1 :])
+    return data
 
 
 def _short(text: str) -> str:

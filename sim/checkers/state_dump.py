@@ -2,7 +2,7 @@
 
 ``dump`` follows every attribute. New state, including an index or a cache, is therefore compared without a
 change here. An attribute in which correct members may differ fails every run until it has a row in ``LOCAL``
-or ``VIEWS``. The order of a mapping is not compared.
+or ``VIEWS``. The order of a mapping is not compared. A large value becomes a ``Digest``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.tree import Tree
+from tercet.core.v2.values import Event, Node
 from tercet.net.statemachine.calls.sessions import Sessions, _Session
+
+from .digests import SMALL_MAX, digest_of, small_or_digest
 
 #: The attributes that are not compared.
 LOCAL: Final[dict[type, tuple[str, ...]]] = {
@@ -62,9 +65,29 @@ def _records(store: Store) -> dict[tuple[bytes, int, int], Record]:
     """Return the records that are not compacted, by key and position, with their values."""
     records = list(store.records())
     return {
-        (record.key, record.mod_revision, record.sub): msgspec.structs.replace(record, data=data)
+        (record.key, record.mod_revision, record.sub): msgspec.structs.replace(
+            record, data=data if len(data) <= SMALL_MAX else digest_of(data, len(record.key))
+        )
         for record, data in zip(records, store.data_of_all(records), strict=True)
     }
+
+
+def _rows(rows: Group) -> dict[object, object]:
+    values: dict[object, object] = {key: small_or_digest(value) for key, value in rows.scan()}
+    return {**values, ".count": len(rows), ".size": rows.size}
+
+
+def _v2_node(node: Node | None) -> Node | None:
+    if node is None or node.value is None or len(node.value) <= SMALL_MAX:
+        return node
+    return msgspec.structs.replace(node, value=small_or_digest(node.value))
+
+
+def _v2_events(v2: V2Store) -> list[Event]:
+    return [
+        msgspec.structs.replace(event, node=_v2_node(event.node), previous=_v2_node(event.previous))
+        for event in v2.events_from(v2.oldest_watchable_index)
+    ]
 
 
 def _key_index(store: Store) -> dict[str, list[bytes]]:
@@ -92,7 +115,7 @@ VIEWS: Final[dict[tuple[type, str], Callable[[Any], object]]] = {
     (Store, "_changes"): _changed_keys,
     (ChunkInfo, "gone"): lambda chunk: sorted(chunk.gone or ()),
     (AuthStore, "_coverage"): _permissions,
-    (V2Store, "events"): lambda v2: list(v2.events_from(v2.oldest_watchable_index)),
+    (V2Store, "events"): _v2_events,
     (Sessions, "_users"): lambda index: {
         name: dump(user) for name, user in index._users.items() if user.sessions
     },
@@ -115,14 +138,18 @@ def dump(value: object) -> Any:
 
 @cache
 def _copier(kind: type) -> Callable[[Any], object]:
-    """Return the function that dumps the values of a type. It keeps immutable values, and omits code."""
+    """Return the function that dumps the values of a type. It keeps small immutable ones, and omits code."""
+    if kind in (bytes, str):
+        return small_or_digest
+    if kind is Node:
+        return _v2_node
     is_frozen = issubclass(kind, msgspec.Struct) and kind.__struct_config__.frozen
     if is_frozen or issubclass(kind, int | float | str | bytes | NoneType):
         return lambda value: value
     if issubclass(kind, FunctionType | MethodType | partial):
         return lambda _: None
     if kind is Group:
-        return lambda rows: {**dict(rows.scan()), ".count": len(rows), ".size": rows.size}
+        return _rows
     if issubclass(kind, Mapping):
         return lambda mapping: {key: dump(value) for key, value in mapping.items()}
     if issubclass(kind, set | frozenset):
