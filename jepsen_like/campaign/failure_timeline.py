@@ -31,7 +31,7 @@ from tercet.sim.story.text import Labels, format_story
 
 from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes
 from ..checkers.verdict import Verdict
-from ..history.format import History, Operation, Txn, Watch, WatchBatch
+from ..history.format import CHECK_OPERATIONS, History, Operation, Txn, Watch, WatchBatch
 from ..history.load import SAMPLE
 from ..history.timeline import describe, describe_batch, describe_watch
 from .run_events import join_events
@@ -41,7 +41,7 @@ _PROCESS_NUMBER: Final = re.compile(r"\b(?:process|client) (\d+)\b")
 #: A shorter operation only marks an event.
 INSTANT_NS: Final = 1000
 #: The notes that record a check. The violation has their content.
-_CHECKS: Final = (".checked", ".wrong", "check_operations", SAMPLE)
+_CHECKS: Final = (".checked", ".wrong", CHECK_OPERATIONS, SAMPLE)
 
 
 class FailureTimeline(msgspec.Struct, frozen=True):
@@ -86,7 +86,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             host = self.client(verdict.watch.process)
         elif verdict.process is not None:
             host = self.client(verdict.process)
-        elif verdict.core:
+        elif verdict.core and verdict.core[-1].f != CHECK_OPERATIONS:  # no client runs that check
             host = self.client(verdict.core[-1].process)
         else:
             host = ""
@@ -103,6 +103,10 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     def _objects_of_verdict(self) -> tuple[ObjectId, ...]:
         """Return the objects and the watch of the verdict, and the clients whose own checks have failed."""
+        core = self.verdict.core
+        if core and core[-1].f == CHECK_OPERATIONS:
+            # The calls that the check names supply the subjects. Without any, the story shows all clients.
+            return () if len(core) > 1 else tuple(map(ObjectId.client, client_names(self.clients)))
         watch = self.verdict.watch
         objects = list(self.verdict.objects)
         if watch is not None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ..history.format import MISTAKE, History
+from ..history.format import CHECK_OPERATIONS, MISTAKE, History
+from .named_calls import named_calls
 from .verdict import Verdict
 
 
@@ -19,13 +20,15 @@ def check_user_workload(history: History) -> Verdict:
             reason = f"the workload has failed: {operation.error}"
             return Verdict(verdict="unknown", checker="user", reason=reason, checked=position, total=total)
         if operation.outcome == "ok" and operation.error:
-            reason = f"{operation.f}() on process {operation.process} found: {operation.error}"
+            where = "" if operation.f == CHECK_OPERATIONS else f" on process {operation.process}"
+            reason = f"{operation.f}(){where} found: {operation.error}"
+            named = [] if operation.f == "client" else named_calls(operation.error, operations)
             return Verdict(
                 verdict="invalid",
                 checker="user",
                 property=f"assertions of {operation.f}",
                 reason=reason,
-                core=(operation,),
+                core=(*named, operation),
                 checked=position,
                 total=total,
             )

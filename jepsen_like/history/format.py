@@ -148,6 +148,9 @@ class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="t
     latest). ``range_end`` is as in etcd: "" for one key. ``keep`` is what a put leaves unchanged: "", value,
     lease or both.
 
+    In a workload file, ``check_operations`` gets the value that ``client`` has returned as ``result``. A
+    stored history keeps None, booleans, integers, strings and flat tuples, and the text of any other value.
+
     A record with ``is_note`` is not a call: a workload has observed something, or has made a check. The note
     "expire" states that its ``lease`` may expire at any time after ``invoke``.
 
@@ -280,6 +283,8 @@ Validator: TypeAlias = Callable[[Header, Operation], None]
 
 #: The ``f`` of the note whose ``error`` describes a bug in a workload file.
 MISTAKE = "mistake"
+#: That of the note whose ``error`` is the result of a workload file's check of all calls.
+CHECK_OPERATIONS = "check_operations"
 #: The format name in the first item of a history file.
 FORMAT = "tercet-history"
 _decoder: msgspec.json.Decoder[Header | Operation | Watch] = msgspec.json.Decoder(Header | Operation | Watch)

@@ -38,8 +38,9 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 from tercet.sim.faults.schedules import require_valid_schedule
 
-from ..history.format import MISTAKE, Header, History, Operation
+from ..history.format import CHECK_OPERATIONS, MISTAKE, Header, History, Operation, Result
 from .recorder import Recorder
+from .user_results import snapshot_of, stored_form
 
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
@@ -175,6 +176,7 @@ class UserWorkload:
         self._pause_ms = pause_ms
         self._setup_done = trio.Event()
         self._finished_clients = 0
+        self._results: dict[int, object] = {}  # those that the history cannot store, by invocation time
 
     @property
     def options(self) -> dict[str, Any]:
@@ -202,7 +204,7 @@ class UserWorkload:
         anomaly = None
         try:
             with redirect_stdout(sys.stderr):
-                result = check(history.operations)
+                result = check(tuple(map(self._with_own_result, history.operations)))
             if not isinstance(result, str | None):  # False could mean "failed" or "no violation"
                 raise TypeError(
                     f"check_operations returned {result!r}: return a description of the violation, or None"
@@ -214,10 +216,16 @@ class UserWorkload:
             self._record_mistake("check_operations", 0, now, error)
         self.recorder.note(
             Operation(
-                0, "check_operations", now, returned=self.recorder.time(0), outcome="ok", error=anomaly or ""
+                0, CHECK_OPERATIONS, now, returned=self.recorder.time(0), outcome="ok", error=anomaly or ""
             )
         )
         return self.recorder.history()
+
+    def _with_own_result(self, operation: Operation) -> Operation:
+        """Return an operation with the value that the file has returned, instead of its text."""
+        if operation.invoke not in self._results:
+            return operation
+        return msgspec.structs.replace(operation, result=self._results[operation.invoke])
 
     def may_have_caused(self, violation: Violation, client_hosts: Collection[str]) -> bool:
         """Return whether the file's code can explain a violation: it has escaped, crashed or not returned."""
@@ -267,7 +275,9 @@ class UserWorkload:
         """Run and record a function of the file, with its anomaly or its mistake."""
         operation = Operation(context.number, name, 0)
 
-        async def act() -> str | None:
+        async def act() -> Result:
+            """Return the result for the history, and keep the value itself if that differs."""
+            invoked_at = self.recorder.latest
             try:
                 result = await call()
             except StateMachineError as error:  # the recorder would take it for an ordinary rejection
@@ -275,7 +285,10 @@ class UserWorkload:
                 raise
             if name == "check" and result is not None:  # False or a description must not count as a pass
                 raise TypeError(f"check returned {result!r}: use assert, and return nothing")
-            return None if result is None else str(result)
+            stored = stored_form(result)
+            if stored is not result:
+                self._results[invoked_at] = snapshot_of(result)
+            return stored
 
         try:
             await self.recorder.call(operation, act, context.now)
