@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, redirect_stdout
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
@@ -34,8 +35,10 @@ from tercet.sim.faults.knobs import ADMISSION_KNOBS
 from tercet.sim.faults.mixed_settings import generate_layout
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 from tercet.sim.faults.schedules import fault_problem, format_fault, read_faults, require_valid_schedule
+from tercet.sim.faults.triggers import CAMPAIGN_EVENTS
 from tercet.sim.recording.timeline import TimelineEvent
 from tercet.sim.run import Result, Setup, run_simulation
+from tercet.sim.shrink import ObservedFaults
 
 from ..checkers.applied_order import with_applied_changes
 from ..checkers.dispatch import check_history
@@ -98,6 +101,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         workloads: One main workload and any feature workloads (``docs/faults.md``), or one Python file.
         pause_ms: A client's maximum pause between two operations.
         schedule: The faults.
+        optional_faults: ``check`` accepts a run in which some of them do not fire.
     """
 
     seed: int
@@ -107,6 +111,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     workloads: tuple[str, ...] = ("mix",)
     pause_ms: int = 500
     schedule: Schedule = ()
+    optional_faults: bool = False
     has_peers: bool = False  # the members start with ``--peers`` instead of etcd's flags
     founding_fault: str = ""  # a kind of fault that hits members at their first start; "" for none
     lasting: str = ""  # the name of a fault that lasts, in addition to the schedule; "" for none
@@ -132,7 +137,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             ValueError: A field is unknown or has the wrong type, or a fault is malformed.
         """
         plan = msgspec.convert(fields, cls)
-        return msgspec.structs.replace(plan, schedule=read_faults(schedule) if schedule else ())
+        return msgspec.structs.replace(
+            plan, schedule=read_faults(schedule, CAMPAIGN_EVENTS) if schedule else ()
+        )
 
     def __repr__(self) -> str:
         fields = msgspec.to_builtins(self) | {"schedule": ",".join(map(format_fault, self.schedule))}
@@ -339,6 +346,14 @@ def timeline_of(outcome: RunResult, history: History, verdict: Verdict) -> Failu
     )
 
 
+def unfired_faults(result: Result) -> Schedule:
+    """Return the faults of a run that have not fired. Of two equal ones, only one may have."""
+    unfired = list(result.schedule)
+    for fault in ObservedFaults(result.timeline, played=result.schedule).active(result.schedule, -inf, inf):
+        unfired.remove(fault)
+    return tuple(unfired)
+
+
 def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult, Record]:
     """Check a finished run, simulated or real, and return its result and record.
 
@@ -507,7 +522,7 @@ def require_valid_plan(plan: Plan) -> None:
             raise ValueError(unknown_name_message("load", kind, LOAD_KINDS))
     if plan.lasting:
         conditions_of(plan.lasting, plan.seed, plan.nodes)  # validates a stored plan
-    require_valid_schedule(plan.schedule, plan.hosts, plan.seconds)
+    require_valid_schedule(plan.schedule, plan.hosts, plan.seconds, CAMPAIGN_EVENTS)
     require_campaign_kinds(fault.kind for fault in plan.schedule)
     for fault in plan.schedule:
         if fault.is_before or (fault.event and plan.is_real):

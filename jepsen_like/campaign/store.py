@@ -28,6 +28,7 @@ import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.nemesis import PROXY_FAULT
+from tercet.sim.faults.schedules import format_fault
 from tercet.sim.recording.timeline import TimelineEvent
 from tercet.sim.world.host import LogLine
 
@@ -36,7 +37,7 @@ from ..file_hints import file_hint
 from ..history.format import History, decode, encode
 from .explanations import explain_verdict
 from .hypothetical_trace import hypothetical_trace
-from .plan import Plan, Record, RunResult, timeline_of
+from .plan import Plan, Record, RunResult, timeline_of, unfired_faults
 from .trust import trust_options
 
 _encoder = msgspec.json.Encoder()
@@ -114,7 +115,7 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
     if outcome.digest:
         lines.append(f"digest    {outcome.digest}")
     lines += _describe_settings(plan)
-    lines += _describe_faults(outcome)
+    lines += _describe_faults(outcome, record)
     return [*lines, "", shlex.join(["tercet", "campaign", "replay", str(directory), *trust_options(plan)])]
 
 
@@ -135,7 +136,7 @@ def _describe_settings(plan: Plan) -> Iterator[str]:
         yield f"runbook   {plan.runbook}, after the clients have finished"
 
 
-def _describe_faults(outcome: RunResult) -> Iterator[str]:
+def _describe_faults(outcome: RunResult, record: Record) -> Iterator[str]:
     """Yield the lines of ``describe_run`` for the faults. The story of an invalid run already lists them."""
     plan = outcome.plan
     faults = plan.faults
@@ -147,9 +148,8 @@ def _describe_faults(outcome: RunResult) -> Iterator[str]:
         yield from (f"  {line}" for line in describe_schedule(faults))
     if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):
         yield f"proxies   {counted(proxy_faults, 'fault')}, injected by the workloads themselves"
-    unfired = sorted({fault.kind for fault in plan.schedule} - outcome.faults_fired.keys())
-    if outcome.verdict == "valid" and unfired:
-        yield f"not fired {', '.join(unfired)}"
+    if outcome.verdict == "valid":
+        yield from (f"not fired {format_fault(fault)}" for fault in unfired_faults(record.result))
 
 
 def counted(count: int, noun: str) -> str:

@@ -18,10 +18,13 @@ from msgspec.structs import replace
 
 from tercet.sim.common.violation import PropertyViolation
 from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.schedules import format_fault
+from tercet.sim.faults.triggers import IO_EVENTS
 from tercet.sim.search.hypothesis_calls import adapt_running_test, draw_integer, is_generated, is_reported
 
 from ..campaign.constraints import parse_constraints
-from ..campaign.plan import Plan, RunResult, run_plan, timeline_of
+from ..campaign.plan import Plan, RunResult, run_plan, timeline_of, unfired_faults
 from ..campaign.planner import draw_plan
 from ..campaign.runner import shrink_run
 from ..history.format import Operation
@@ -108,7 +111,8 @@ def check(plan: Plan) -> Run:
     Raises:
         PropertyViolation: A check failed. The message has the story, and an ``@example`` that repeats it.
         RuntimeError: The checkers reached no verdict, for example because no request succeeded.
-        ValueError: The plan has an unknown name, or a fault that cannot fire.
+        ValueError: The plan has an unknown name, or a fault that cannot fire. Or the run has passed, but a
+            fault of a hand-written plan has not fired, and the plan lacks ``optional_faults=True``.
     """
     adapt_running_test()
     outcome, record = run_plan(plan)
@@ -118,12 +122,31 @@ def check(plan: Plan) -> Run:
         raise PropertyViolation(outcome.violations[0].property, outcome.reason)
     if plan.until is not None or plan.idle:
         # The bug of a shrunk plan is fixed. That plan omits the final checks, and may have no request.
-        return check(replace(plan, until=None, idle=()))
+        return check(replace(plan, until=None, idle=(), optional_faults=True))
     if currently_in_test_context():
         note(_as_example(plan))  # shown only if the test fails later
     if outcome.verdict == "unknown":
         raise RuntimeError(f"the run could not be checked: {outcome.reason}")
+    # Only the planner sets ``fail_fast``. It cannot know which of its faults will find something to act on.
+    is_generated_plan = plan.fail_fast
+    unfired = [fault for fault in unfired_faults(record.result) if fault in plan.schedule]
+    if unfired and not (is_generated_plan or plan.optional_faults):
+        reasons = "; ".join(_describe_unfired(fault, outcome) for fault in unfired)
+        raise ValueError(f"{reasons}. Change the plan, or accept that with optional_faults=True")
     return Run(record.history.operations, outcome.faults_fired, outcome.digest)
+
+
+def _describe_unfired(fault: Fault, outcome: RunResult) -> str:
+    """Return why a fault may not have fired."""
+    reason = "it found nothing to act on, such as a leader or a running host, before its end"
+    if fault.event:
+        awaited = f'occurrence {fault.count} of the event "{fault.event}"'
+        interval = f"between {fault.at / 1000:g} s and {outcome.plan.seconds:g} s"
+        if fault.event in IO_EVENTS or outcome.points.get(fault.event, 0) >= fault.count:
+            reason = f"either the run had no {awaited} {interval}, or {reason}"
+        else:
+            reason = f"the run had no {awaited}"
+    return f"the fault {format_fault(fault)} never fired: {reason}"
 
 
 def _explained_violation(failure: RunResult) -> PropertyViolation:
@@ -132,6 +155,8 @@ def _explained_violation(failure: RunResult) -> PropertyViolation:
         if is_generated():
             shrunk, _ = shrink_run(plan, runs=_SHRINK_RUNS, seconds=_SHRINK_SECONDS)
             plan = shrunk.plan
+            if not plan.fail_fast:  # once the bug is fixed, a remaining fault may no longer fire
+                plan = replace(plan, optional_faults=True)
         outcome, record = run_plan(plan, explains=True)
     except BaseException as interruption:  # Ctrl-C, or the time limit of the test
         interruption.add_note(f"Interrupted after a failure: {failure.violations[0]}\n{_as_example(plan)}")

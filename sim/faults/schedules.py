@@ -21,12 +21,11 @@ from typing import Final
 
 from tercet.core.suggest import unknown_name_message
 
-from ..recording.coverage_marks import COVERAGE_MARKS
 from .catalog import KINDS, LEADER, Fault, Schedule
-from .triggers import IO_EVENTS, OTHER, SELF
+from .triggers import EVENTS, IMPOSSIBLE_EVENTS, OTHER, SELF, TEST_EVENTS
 
-#: The events that can trigger a fault, by their names in the text form.
-_EVENTS: Final = {event.replace(" ", "-"): event for event in (*IO_EVENTS, *COVERAGE_MARKS)}
+#: The events by their names in the text form.
+_EVENTS_BY_TEXT: Final = {event.replace(" ", "-"): event for event in (*EVENTS, *IMPOSSIBLE_EVENTS)}
 _FAULT: Final = re.compile(
     r"(?P<kind>[\w.:-]+)@(?P<at>\d+)(\+(?P<duration>\d+))?(:(?P<targets>[^=~^]+))?(=(?P<amount>-?\d+))?"
     r"((?P<when>[~^])(?P<event>[\w./-]+?)(?P<count>[1-9]\d*)(\+(?P<lag>\d+))?"
@@ -57,13 +56,13 @@ def format_fault(fault: Fault) -> str:
     return text
 
 
-def read_faults(text: str) -> Schedule:
-    """Parse faults in the text form, separated by commas. Raises like ``read_fault``."""
-    return tuple(map(read_fault, text.split(",")))
+def read_faults(text: str, events: Collection[str] = EVENTS) -> Schedule:
+    """Parse faults in the text form, separated by commas. See ``read_fault``."""
+    return tuple(read_fault(part, events) for part in text.split(","))
 
 
-def read_fault(text: str) -> Fault:
-    """Parse the text form of a fault.
+def read_fault(text: str, events: Collection[str] = EVENTS) -> Fault:
+    """Parse the text form of a fault. ``events`` has those that the run can have.
 
     Raises:
         ValueError: The text is malformed, or the fault could not fire in any run.
@@ -75,41 +74,47 @@ def read_fault(text: str) -> Fault:
             f"~send3:HOST/PEER, got {text!r}"
         )
     event = parts["event"] or ""
-    if event and event not in _EVENTS:
-        raise ValueError(unknown_name_message("event", event, _EVENTS))
+    if event and event not in _EVENTS_BY_TEXT:
+        raise ValueError(unknown_name_message("event", event, (name.replace(" ", "-") for name in events)))
     fault = Fault(
         at=int(parts["at"]),
         kind=parts["kind"],
         duration=int(parts["duration"] or 0),
         targets=tuple(parts["targets"].split("/")) if parts["targets"] else (),
         amount=int(parts["amount"] or 0),
-        event=_EVENTS.get(event, ""),
+        event=_EVENTS_BY_TEXT.get(event, ""),
         host=parts["host"] or "",
         peer=parts["peer"] or "",
         count=int(parts["count"] or 1),
         lag=int(parts["lag"] or 0),
         is_before=parts["when"] == "^",
     )
-    require_valid_schedule([fault])
+    require_valid_schedule([fault], events=events)
     return fault
 
 
 def require_valid_schedule(
-    schedule: Iterable[Fault], hosts: Collection[str] | None = None, seconds: float = inf
+    schedule: Iterable[Fault],
+    hosts: Collection[str] | None = None,
+    seconds: float = inf,
+    events: Collection[str] = EVENTS,
 ) -> None:
     """Raise ``ValueError`` for the first fault that cannot fire. See ``fault_problem`` for the arguments."""
     for fault in schedule:
-        problem = fault_problem(fault, hosts, seconds)
+        problem = fault_problem(fault, hosts, seconds, events)
         if problem:
             raise ValueError(f"the fault {format_fault(fault)} is invalid: {problem}")
 
 
-def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -> str:
+def fault_problem(
+    fault: Fault, hosts: Collection[str] | None, seconds: float, events: Collection[str] = EVENTS
+) -> str:
     """Return why a fault cannot fire, or "" if it can.
 
     Args:
         hosts: All hosts that the run can have, with ``LEADER`` if it has members. None accepts any name.
         seconds: The length of the fault phase.
+        events: Those that the run can have.
     """
     if fault.kind not in KINDS:
         return unknown_name_message("fault", fault.kind, KINDS)
@@ -121,10 +126,10 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
     if fault.event and fault.at + fault.lag > end_ms:
         earliest = (fault.at + fault.lag) / 1000
         return f"with its lag, it starts at {earliest:g} s or later, but the run ends at {seconds:g} s"
-    return _trigger_problem(fault) or target_problem(fault) or _host_problem(fault, hosts)
+    return _trigger_problem(fault, events) or target_problem(fault) or _host_problem(fault, hosts)
 
 
-def _trigger_problem(fault: Fault) -> str:
+def _trigger_problem(fault: Fault, events: Collection[str]) -> str:
     """Return why a fault's trigger is invalid, or "". A fault without one must not set its fields."""
     if not fault.event:
         without_trigger = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
@@ -132,8 +137,15 @@ def _trigger_problem(fault: Fault) -> str:
         if fault != without_trigger or has_target_of_trigger:
             return f'it needs an event for host, peer, count, lag, is_before, "{SELF}" or "{OTHER}"'
         return ""
-    if fault.event not in _EVENTS.values():
-        return unknown_name_message("event", fault.event, _EVENTS.values())
+    if fault.event in IMPOSSIBLE_EVENTS:
+        return f"its event cannot occur, because {IMPOSSIBLE_EVENTS[fault.event]}"
+    if fault.event not in events:
+        is_of_tests = fault.event in TEST_EVENTS
+        return (
+            "its trigger needs a simulated test"
+            if is_of_tests
+            else unknown_name_message("event", fault.event, events)
+        )
     if fault.count < 1 or fault.lag < 0:
         return f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}"
     if fault.peer and fault.event not in ("send", "receive"):

@@ -7,15 +7,39 @@ changes. A trigger such as "the third send from a to b" does not depend on the t
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
+from ..recording.coverage_marks import COVERAGE_MARKS
 from .kind import Fault
 
 #: The operations of any host that can trigger a fault. A "write" is any change to a file or a directory.
 #: A "call" is a request to an embedded member, and a "return" is its result.
 #: At an "await", a task of ``spread`` or ``work`` begins to wait at another line.
 IO_EVENTS: Final = ("send", "receive", "write", "sync", "call", "return", "await")
+#: The coverage marks that only the Raft core on its own can reach, with the reason.
+IMPOSSIBLE_EVENTS: Final[Mapping[str, str]] = {
+    **dict.fromkeys(
+        ("configuration joint", "conf/joint", "conf/not-joint"), "members change one voter at a time"
+    ),
+    **dict.fromkeys(
+        (
+            "append/ack-beyond-log",
+            "read/no-such-round",
+            "snapshot/malformed",
+            "conf/malformed",
+            "conf/bad-id",
+        ),
+        "no correct member sends the input that causes it",
+    ),
+}
+#: The events that can trigger a fault.
+EVENTS: Final = tuple(event for event in (*IO_EVENTS, *COVERAGE_MARKS) if event not in IMPOSSIBLE_EVENTS)
+#: Those that need the programs of a simulated test. No campaign starts a member on the data of etcd.
+TEST_EVENTS: Final = ("call", "return", "await", "adopt.staged", "adopt.moved", "adopt.logged")
+CAMPAIGN_EVENTS: Final = tuple(event for event in EVENTS if event not in TEST_EVENTS)
+#: This event occurs only on the clients of a campaign.
+_CLIENT_EVENT: Final = "tried again"
 #: These targets stand for the host on which the event has occurred, and for the next member.
 SELF: Final = "self"
 OTHER: Final = "other"
@@ -33,7 +57,7 @@ class _Trigger:
     def matches(self, host: str, peer: str, members: Collection[str]) -> bool:
         """Return whether an event counts. By default, those of all members and with all peers do."""
         fault = self.fault
-        is_its_host = host == fault.host if fault.host else host in members
+        is_its_host = host == fault.host if fault.host else host in members or fault.event == _CLIENT_EVENT
         return is_its_host and fault.peer in ("", peer)
 
 

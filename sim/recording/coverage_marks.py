@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Final
 
 from tercet.core.command import Command
+from tercet.core.machine import command_of
 from tercet.core.raft import NO_EFFECTS, leader_lease, read_index
 from tercet.core.raft.rejections import RULES
 from tercet.core.raft.state import RaftState
@@ -72,7 +73,7 @@ FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
 })  # fmt: skip
 
 _MARK_OF_COMMANDS: Final = {int(command): f"entry {command.name}" for command in Command}
-_AUTH_MARK: Final = "entry AUTH"  # one of ``core.auth.commands``, or a command run as a user
+_AUTH_MARK: Final = "entry AUTH"  # one of ``core.auth.commands``
 _COMMAND_MARKS: Final = (*_MARK_OF_COMMANDS.values(), _AUTH_MARK)
 _MARK_OF_MESSAGES: Final = {
     SnapshotRequest: "snapshot needed",
@@ -126,8 +127,9 @@ class Marks:
         for rejection in effects.rejections:
             self._count(rejection.rule)
         for entry in effects.committed:
-            if entry.kind == EntryKind.NORMAL and entry.data:
-                self._count(_MARK_OF_COMMANDS.get(entry.data[0], _AUTH_MARK))
+            command = entry.data if entry.kind == EntryKind.NORMAL else command_of(entry)
+            if command:
+                self._count(_MARK_OF_COMMANDS.get(command[0], _AUTH_MARK))
         for message in effects.send:
             if type(message) in _MARK_OF_MESSAGES:
                 self._count(_MARK_OF_MESSAGES[type(message)])

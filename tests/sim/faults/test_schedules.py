@@ -13,7 +13,7 @@ from tercet.jepsen_like.campaign.plan import Plan, require_valid_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.faults.schedules import format_fault, read_fault, read_faults
-from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
+from tercet.sim.faults.triggers import EVENTS
 
 KILL = {"at": 100, "kind": "kill", "duration": 50, "targets": ["n1"]}
 MISTAKES = [
@@ -42,7 +42,7 @@ def test_targets_must_not_be_a_string() -> None:
 
 
 def test_every_event_survives_the_text_form_and_json() -> None:
-    for event in ("send", *COVERAGE_MARKS):
+    for event in EVENTS:
         fault = Fault(500, "power-cut", 60, ("self",), event=event, count=12, lag=1)
         assert read_fault(format_fault(fault)) == fault
         assert msgspec.json.decode(msgspec.json.encode([fault]), type=Schedule) == (fault,)
