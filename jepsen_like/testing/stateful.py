@@ -25,6 +25,7 @@ from hypothesis.errors import HypothesisException, StopTest
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER
 from tercet.net.client.connect import connect
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
@@ -129,7 +130,7 @@ class ClusterMachine(RuleBasedStateMachine):
     """A stateful test of a simulated cluster. Subclass it to add rules and invariants.
 
     The built-in rules read and write the keys ``k/0`` and ``k/1``, inject faults and let time pass.
-    ``teardown`` waits for the faults to end, reads the keys from every member, and checks the history for
+    ``teardown`` waits for the faults to end, reads the keys from every voter, and checks the history for
     linearizability. Your rules call ``run`` to execute async code in the simulation. A rule that is itself
     async raises ``TypeError``.
 
@@ -267,12 +268,16 @@ class ClusterMachine(RuleBasedStateMachine):
         await trio.sleep(0.001)  # lets the fault start before the next rule
 
     async def _read_everywhere(self) -> None:
-        """Wait for all faults to end, and then record a read of every key from every member."""
+        """Wait for all faults to end, and then record a read of every key from every voter."""
         await self.world.wait_until_healed()
         for member in self.world.members:
             async with connect(Cluster.client_url(member), timeout=_FINAL_READ_TIMEOUT_SECONDS) as db:
-                for key in _KEYS:
-                    await self._history.record(db.get, key)
+                try:
+                    for key in _KEYS:
+                        await self._history.record(db.get, key)
+                except TercetError as error:
+                    if error != NOT_SUPPORTED_FOR_LEARNER:  # a rule may have added a learner for good
+                        raise
 
     def teardown(self) -> None:
         """Run the final checks and stop the simulation. An override must call this last."""

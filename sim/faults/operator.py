@@ -134,7 +134,7 @@ class Operator(Generic[HostsT, ClusterT]):
         self.sim = sim
         self.cluster = cluster
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
-        self._job_hosts: list[str] = []
+        self._tasks: dict[str, Task] = {}  # by the host of the job
         self._last_member_number = len(cluster.names)
         self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
         self._removed_ids: set[int] = set()
@@ -148,11 +148,16 @@ class Operator(Generic[HostsT, ClusterT]):
     @property
     def busy(self) -> tuple[str, ...]:
         """The hosts of unfinished jobs."""
-        return tuple(host for host in self._job_hosts if self.sim.running(host))
+        return tuple(host for host in self._tasks if self.sim.running(host))
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a job is unfinished although its fault has ended."""
+        return any(self._tasks[host].ending for host in self.busy)
 
     def stop(self) -> None:
         """Kill all jobs."""
-        for host in self._job_hosts:
+        for host in self._tasks:
             self.sim.kill(host)
 
     def __call__(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
@@ -160,13 +165,12 @@ class Operator(Generic[HostsT, ClusterT]):
         lacks_peers = job.needs_peers and not self._with_peers
         if lacks_peers or not set(targets) <= set(self.cluster.names):
             return None
-        host = f"op{len(self._job_hosts) + 1}"
+        host = f"op{len(self._tasks) + 1}"
         if job.reconfigures or job.corrupts:
             if self._would_lose_quorum(job, fault) or self._is_reconfiguring():
                 return None
             self._reconfiguring_host = host
-        self._job_hosts.append(host)
-        task = Task(fault, targets)
+        task = self._tasks[host] = Task(fault, targets)
         self.sim.start(host, partial(self._work, job, task))
 
         def heal() -> None:

@@ -35,6 +35,7 @@ from .decisions.recorder import DecisionRecorder
 from .entries import EntryContent, describe_result, machine_position, read_entry
 from .messages import MessageReader
 from .requests import request_events
+from .waits import explains_wait
 from .wrapping import running_host, wrapped
 
 _IMPORTANCE_OF_LEVELS: Final = {
@@ -67,7 +68,8 @@ class ClusterRecorder:
         client_name: Returns the workload or the program whose task is running, for ``ObjectId.client``.
         sender: Returns the code that is sending a request. None means ``client_name``, without a line.
         clock: Returns the time of events, in seconds. None counts from the start of the simulation.
-        has_decisions: Also record the decisions within members and clients. They ignore ``clock``.
+        is_of_test: Omit the decisions within members and clients, which ignore ``clock``. Make milestones of
+            the warnings that explain why a member does not serve.
     """
 
     def __init__(
@@ -76,17 +78,19 @@ class ClusterRecorder:
         sender: Callable[[], Author | None] | None = None,
         clock: Callable[[], float] | None = None,
         *,
-        has_decisions: bool = True,
+        is_of_test: bool = False,
     ) -> None:
         """Create the recorders of decisions, commands and traffic. They are idle until ``observing``."""
         self._clock = clock
-        self._has_decisions = has_decisions
+        self._is_of_test = is_of_test
         self._now: Callable[[], float] = lambda: 0.0
         self._member_names: dict[int, str] = {}
         self._latest_state_by_host: dict[str, RaftState] = {}
         self._steps: list[RecordedStep] = []
         self._applied: list[_AppliedEntry] = []
         self._log_lines: list[_LogLine] = []
+        #: By host: how many lines had been logged at its member's latest step after it became ready.
+        self._lines_when_ready: dict[str, int] = {}
         self._decisions = DecisionRecorder(MessageReader(self._member_names), client_name)
         # ``observing`` replaces ``_now``, so these callbacks look it up at each call.
         self._commands = Commands(lambda: self._now())
@@ -102,11 +106,13 @@ class ClusterRecorder:
         self._now = self._clock or (lambda: cluster.sim.now)
         self._hook_connections(cluster)
         cluster.recorders.append(self._record_step)
+        if self._is_of_test:
+            cluster.recorders.append(partial(self._record_readiness, cluster))
         with ExitStack() as stack:
             stack.enter_context(wrapped(Applier, "apply_chunk", self._apply_chunk))
             stack.enter_context(wrapped(Machine, "begin", self._begin_entry))
             stack.enter_context(wrapped(SimProbe, "log", self._log))
-            if self._has_decisions:
+            if not self._is_of_test:
                 stack.enter_context(self._decisions.observing(cluster))
             stack.enter_context(self._commands.observing())
             yield
@@ -146,7 +152,7 @@ class ClusterRecorder:
         events += self._commands.events(applied=positions - {None})
         events += self._entry_events(reader)
         events += self._decisions.events
-        events += (self._log_event(line) for line in self._log_lines)
+        events += self._log_events()
         return sorted(events, key=lambda event: event.at)
 
     # -- during the run ---------------------------------------------------------------------------
@@ -157,6 +163,11 @@ class ClusterRecorder:
         before = self._latest_state_by_host.get(host, state)
         self._steps.append(RecordedStep(self._now(), host, event, effects, before, state))
         self._latest_state_by_host[host] = state
+
+    def _record_readiness(self, cluster: Cluster, name: str, *_step: object) -> None:
+        member = cluster.registered[name]
+        if member.is_ready:
+            self._lines_when_ready[member.host.name] = len(self._log_lines)
 
     def _apply_chunk(self, original: Callable[[Applier], int], applier: Applier) -> int:
         self._applying_machine = applier.machine
@@ -197,7 +208,10 @@ class ClusterRecorder:
             return  # the rate limit has suppressed it
         host = running_host()
         if host is not None:
-            module = sys._getframe(2).f_globals.get("__name__", "")  # above this function and its wrapper
+            caller = sys._getframe(2)  # above this function and its wrapper
+            while caller.f_code.co_name == "log" and caller.f_back is not None:  # a probe around another one
+                caller = caller.f_back
+            module = caller.f_globals.get("__name__", "")
             self._log_lines.append(_LogLine(self._now(), host, module, level, message, fields))
 
     # -- after the run ----------------------------------------------------------------------------
@@ -233,6 +247,18 @@ class ClusterRecorder:
             event.revision = result.revision if result.events else 0
             event.objects = tuple(dict.fromkeys((*event.objects, *changed_objects)))
             yield event
+
+    def _log_events(self) -> list[LogEvent]:
+        """Return the log lines. A member repeats why it waits, so only its last such line is a milestone."""
+        events = [self._log_event(line) for line in self._log_lines]
+        last_waits: dict[tuple[str, str], LogEvent] = {}
+        for position, line in enumerate(self._log_lines if self._is_of_test else ()):
+            has_served = position < self._lines_when_ready.get(line.host, 0)
+            if line.level == "warn" and explains_wait(line.module, has_served_since=has_served):
+                last_waits[line.host, line.message] = events[position]
+        for event in last_waits.values():
+            event.importance = Importance.MILESTONE
+        return events
 
     def _log_event(self, line: _LogLine) -> LogEvent:
         """Turn a log line into an event of the component that has logged it."""

@@ -20,7 +20,7 @@ from tercet import SimulatedWorld
 from tercet.core.trace import read_trace
 from tercet.sim.world.disk import SimDisk
 
-from tests.support.sim.embedded import HOSTS, elected, embed, serve
+from tests.support.sim.embedded import HOSTS, embed, serve
 
 
 class Counter(tercet.StateMachine):
@@ -78,7 +78,7 @@ def test_world_finds_and_traces_embedded_members() -> None:
     async def test(world: SimulatedWorld) -> None:
         for name in HOSTS:
             world.host(name, serve, name)
-        leader = await elected(world)
+        leader = await world.wait_for_leader()
         assert world.members == HOSTS
         with world.inflict("isolate-leader"):
             await trio.sleep(4)
@@ -175,7 +175,7 @@ def test_first_command_waits_for_its_whole_timeout() -> None:
         for name in HOSTS:
             world.host(name, lambda name=name: serve(name, machines=[Counter]))
         await trio.sleep(3)
-        leader = await elected(world)
+        leader = await world.wait_for_leader()
         follower = next(name for name in HOSTS if name != leader)
         world.play((tercet.Fault(0, "one-way", 25_000, (follower, leader)),))
         async with tercet.connect(f"{follower}:2379", timeout=600) as db:
@@ -192,7 +192,7 @@ def test_survivor_is_recovered_with_the_command() -> None:
             await program.stop()
         await world.host("c1").run("tercetutl recover /data/c1.etcd")
         world.host("c1", serve, "c1")
-        assert await elected(world) == "c1"
+        assert await world.wait_for_leader() == "c1"
         await trio.sleep(1)
 
     assert checked_histories(test) == [True, True]
@@ -230,7 +230,7 @@ def test_backup_and_restore_with_tls(tmp_path: Path) -> None:
     async def test(world: SimulatedWorld) -> None:
         host = world.host("c1")
         running = host.start(program)
-        await elected(world)
+        await world.wait_for_leader()
         assert await add() == 1
         await host.run(f"tercetctl --cacert {tmp_path}/ca.crt snapshot save /data/backup.db")
         assert await add() == 2

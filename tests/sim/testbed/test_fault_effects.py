@@ -12,7 +12,7 @@ import tercet
 from tercet import SimulatedWorld
 from tercet.sim.faults.catalog import KINDS, Trait
 
-from tests.support.sim.embedded import HOSTS, elected, serve
+from tests.support.sim.embedded import HOSTS, serve
 
 FOR_CAMPAIGNS = {
     "client-retry",
@@ -42,7 +42,7 @@ async def start(world: SimulatedWorld) -> tuple[str, str]:
         for name in HOSTS:
             world.host(name, serve, name)
     world.host("idle", trio.sleep_forever)
-    leader = await elected(world)
+    leader = await world.wait_for_leader()
     await trio.sleep(0.05)
     return leader, next(name for name in world.members if name != leader)
 
@@ -132,7 +132,7 @@ def test_embedded_member_with_peers_replaces_itself(kind: str, wal_dir: str | No
     async def test(world: SimulatedWorld) -> None:
         for name in HOSTS:
             world.host(name, node, name)
-        leader = await elected(world)
+        leader = await world.wait_for_leader()
         await world.host(leader).run(Path("own").touch)
         await trio.sleep(2)
         old_id = world._cluster.replicas[leader].member_id

@@ -29,10 +29,3 @@ def embed(
 async def serve(name: str, hosts: tuple[str, ...] = HOSTS, **options: Any) -> None:
     async with embed(name, hosts, **options):
         await trio.sleep_forever()
-
-
-async def elected(world: tercet.SimulatedWorld) -> str:
-    """Wait for a leader, and return its host."""
-    while world.leader is None:  # noqa: ASYNC110 - the world has no event for it
-        await trio.sleep(0.05)
-    return world.leader
