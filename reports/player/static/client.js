@@ -1,9 +1,9 @@
 /** The client in the ring: a box with its newest request, and an arrow to or from the member. */
 
+import { ARROWHEAD } from "./arrows.js";
 import { element, setAttributes } from "./dom.js";
 import { clamp, coordinates, direction, pointBetween, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
-import { ARROWHEAD } from "./messages.js";
 import { hasResponse } from "./timeline.js";
 
 /** In pixels. */

@@ -1,11 +1,12 @@
 /** The legend. Its samples are drawn by the functions and styles that draw the player. */
 
+import { ARROWHEAD, CROSS } from "./arrows.js";
 import { button, byId, element } from "./dom.js";
 import { isHidden } from "./fields.js";
 import { translate } from "./i18n.js";
 import { drawEntry, drawSnapshot } from "./logs.js";
 import { MemberShape } from "./member.js";
-import { ARROWHEAD, CROSS, messageClasses } from "./messages.js";
+import { messageClasses } from "./messages.js";
 import { drawLink } from "./ring.js";
 import { initialMemberState, MEMBERSHIP, ROLES } from "./timeline.js";
 

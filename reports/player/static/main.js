@@ -5,35 +5,21 @@ import { toggleLanguage } from "./i18n.js";
 import { openLegend } from "./legend.js";
 import { closeMenu } from "./menus.js";
 import { Player } from "./player.js";
+import { connectTransport, isForeignKey, transportAction } from "./transport.js";
 
 const root = document.documentElement;
 const player = new Player();
 
-/** The number of stops that an arrow key with Shift moves. */
-const LONG_JUMP = 10;
-
-/** The action of each button, by its ID. */
+/** The action of each button outside `transport.js`, by its ID. */
 const BUTTONS = {
-  first: () => player.jumpTo(0),
-  back: () => player.jumpTo(player.cursor - 1),
-  play: () => player.togglePlayback(),
-  forward: () => player.advance(),
-  last: () => player.jumpTo(Infinity),
   menu: () => player.showCourse(),
   "show-legend": openLegend,
   language: switchLanguage,
   theme: switchTheme,
 };
 
-/** The action of each key. Presenter remotes send Page Down, Page Up, and a period or B. */
+/** The action of each further key. Presenter remotes send a period or B. */
 const KEYS = {
-  ArrowRight: BUTTONS.forward,
-  ArrowLeft: BUTTONS.back,
-  PageDown: BUTTONS.forward,
-  PageUp: BUTTONS.back,
-  Home: BUTTONS.first,
-  End: BUTTONS.last,
-  " ": BUTTONS.play,
   ".": toggleBlackScreen,
   "?": openLegend,
   b: toggleBlackScreen,
@@ -41,10 +27,6 @@ const KEYS = {
   l: switchLanguage,
   n: () => root.classList.toggle("speaker"),
   Escape: closeMenu,
-};
-const KEYS_WITH_SHIFT = {
-  ArrowRight: () => player.jumpTo(player.cursor + LONG_JUMP),
-  ArrowLeft: () => player.jumpTo(player.cursor - LONG_JUMP),
 };
 
 function switchLanguage() {
@@ -69,21 +51,14 @@ function toggleFullScreen() {
   }
 }
 
-/** Return whether a key belongs to the browser, a dialog or the focused control. */
-function isForeignKey({ key, target, ctrlKey, metaKey, altKey }) {
-  const pressesButton = target.matches?.("button, [type=checkbox]") && (key === " " || key === "Enter");
-  const hasDialog = document.querySelector("dialog[open]") !== null;
-  return ctrlKey || metaKey || altKey || pressesButton || target.tagName === "SELECT" || hasDialog;
-}
-
 function onKey(event) {
   if (isForeignKey(event) || (!player.play && event.key !== "l")) {
     return;
   }
-  const action = (event.shiftKey && KEYS_WITH_SHIFT[event.key]) || KEYS[event.key];
+  const action = transportAction(event) ?? KEYS[event.key];
   if (action) {
     event.preventDefault();
-    action();
+    action(player);
   } else if (/^[1-9]$/.test(event.key)) {
     document.querySelectorAll(".choice")[Number(event.key) - 1]?.click();
   }
@@ -97,10 +72,10 @@ function seek(event) {
 }
 
 function connectControls() {
+  connectTransport(player);
   for (const [id, action] of Object.entries(BUTTONS)) {
     byId(id).addEventListener("click", action);
   }
-  byId("scrub").addEventListener("input", (event) => player.jumpTo(Number(event.target.value)));
   byId("all-fields").addEventListener("change", () => player.redraw());
   byId("filter").addEventListener("change", () => player.applyFilter());
   byId("overview").addEventListener("pointerdown", (event) => {

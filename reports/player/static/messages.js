@@ -1,12 +1,11 @@
 /** The messages in the ring. Each has a trail, an arrowhead or a cross, and a label if there is space. */
 
+import { drawTip } from "./arrows.js";
 import { classes, element } from "./dom.js";
 import { isHidden } from "./fields.js";
-import { clamp, coordinates, direction, textWidth } from "./geometry.js";
+import { clamp, coordinates, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 
-export const ARROWHEAD = "M10 0L-8 -8L-4 0L-8 8Z";
-export const CROSS = "M-7 -7L7 7M-7 7L7 -7";
 /** As a fraction of the curve. */
 const TRAIL_LENGTH = 0.34;
 const TRAIL_SEGMENTS = 8;
@@ -165,13 +164,10 @@ export class Messages {
 
     const group = element(this.heads, "g", { class: look, "data-flight": number });
     const tip = curve.pointAt(progress);
-    const transform = `translate(${coordinates(tip)}) scale(${Math.max(0.75, radius / 46).toFixed(2)})`;
+    const isLost = status === "lost";
     element(group, "circle", { class: "grip", cx: tip.x, cy: tip.y, r: 16 });
-    if (status === "lost") {
-      element(group, "path", { class: "cross", d: CROSS, transform });
-    } else {
-      const angle = direction(curve.pointAt(progress - 0.03), tip).toFixed(0);
-      element(group, "path", { class: "head", d: ARROWHEAD, transform: `${transform} rotate(${angle})` });
+    drawTip(group, { from: curve.pointAt(progress - 0.03), tip, scale: Math.max(0.75, radius / 46), isLost });
+    if (!isLost) {
       group.addEventListener("click", (event) => this.onSelect(message, event));
     }
     const link = `${this.timeline.nameOf(flight.sender)} → ${this.timeline.nameOf(flight.to)}`;
@@ -182,7 +178,7 @@ export class Messages {
     for (const { x, y } of points) {
       this.occupied.push({ x: x - TRAIL_MARGIN, y: y - TRAIL_MARGIN, width: size, height: size });
     }
-    return { text: translate(status === "lost" ? ["{0} lost", label] : label), curve, progress, group };
+    return { text: translate(isLost ? ["{0} lost", label] : label), curve, progress, group };
   }
 
   /** Put the label at the first free position, with a line to its arrow. Return whether there is one. */
