@@ -16,16 +16,16 @@ _END_OF_SHARED_STYLE: Final = "/* Only the player has the rest. */"
 
 
 @cache
-def import_map(entry: str) -> str:
-    """Return an import map, as JSON, that has a module and all that it imports as ``data:`` URLs.
+def import_map(*entries: str) -> str:
+    """Return an import map, as JSON, that has modules and all that they import as ``data:`` URLs.
 
     Such a URL cannot be the base of a relative one, so each module gets a name, such as "player/dom.js".
 
     Args:
-        entry: A path below ``reports``, such as "player/static/main.js".
+        entries: Paths below ``reports``, such as "player/static/main.js".
     """
     imports: dict[str, str] = {}
-    waiting = [entry]
+    waiting = list(entries)
     while waiting:
         path = waiting.pop()
         name = _name_of(path)
