@@ -33,10 +33,11 @@ from tercet.sim.faults.catalog import (
 from tercet.sim.faults.client_faults import client_names, hits_members
 from tercet.sim.faults.knobs import ADMISSION_KNOBS
 from tercet.sim.faults.mixed_settings import generate_layout
+from tercet.sim.faults.nemesis import REJECTED
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 from tercet.sim.faults.schedules import fault_problem, format_fault, read_faults, require_valid_schedule
 from tercet.sim.faults.triggers import CAMPAIGN_EVENTS
-from tercet.sim.recording.timeline import TimelineEvent
+from tercet.sim.recording.timeline import FaultEvent, TimelineEvent
 from tercet.sim.run import Result, Setup, run_simulation
 from tercet.sim.shrink import ObservedFaults
 
@@ -347,9 +348,12 @@ def timeline_of(outcome: RunResult, history: History, verdict: Verdict) -> Failu
 
 
 def unfired_faults(result: Result) -> Schedule:
-    """Return the faults of a run that have not fired. Of two equal ones, only one may have."""
+    """Return the faults of a run that have not fired, or that the cluster has rejected."""
+    fired = [
+        event for event in result.timeline if isinstance(event, FaultEvent) and REJECTED not in event.details
+    ]
     unfired = list(result.schedule)
-    for fault in ObservedFaults(result.timeline, played=result.schedule).active(result.schedule, -inf, inf):
+    for fault in ObservedFaults(fired, played=result.schedule).active(result.schedule, -inf, inf):
         unfired.remove(fault)
     return tuple(unfired)
 

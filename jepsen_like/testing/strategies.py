@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tercet.sim.common.violation import PropertyViolation
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.catalog import KINDS, Fault
 from tercet.sim.faults.schedules import format_fault
 from tercet.sim.faults.triggers import IO_EVENTS
 from tercet.sim.search.hypothesis_calls import adapt_running_test, draw_integer, is_generated, is_reported
@@ -139,6 +139,8 @@ def check(plan: Plan) -> Run:
 def _describe_unfired(fault: Fault, outcome: RunResult) -> str:
     """Return why a fault may not have fired."""
     reason = "it found nothing to act on, such as a leader or a running host, before its end"
+    if KINDS[fault.kind].acts_on == "membership":
+        reason = "the cluster has rejected the change, as it may in its first 5 s or during another fault"
     if fault.event:
         awaited = f'occurrence {fault.count} of the event "{fault.event}"'
         interval = f"between {fault.at / 1000:g} s and {outcome.plan.seconds:g} s"

@@ -24,6 +24,8 @@ from .triggers import Triggers
 
 #: The kind of every fault that a workload's own proxy injects. It is not in ``KINDS``: no schedule has it.
 PROXY_FAULT = "proxy"
+#: Among the ``details`` of a fault whose change of the membership has not happened.
+REJECTED = "rejected by the cluster"
 _MS = 1_000_000
 _DOWN_MS = 300  # how long a fault at a named failpoint lasts after it has fired
 
@@ -301,7 +303,15 @@ class Nemesis:
                 self.end(number)
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-        return None if self._operator is None else self._operator(job, fault, targets)
+        event = self._event_being_injected
+
+        def mark_rejected() -> None:
+            assert event is not None
+            event.details += (REJECTED,)
+
+        if self._operator is None:
+            return None
+        return self._operator(job._replace(on_rejected=mark_rejected), fault, targets)
 
     def _has_small_disk(self, name: str) -> bool:
         """Return whether the fault small-disk is active on a host."""

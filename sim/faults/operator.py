@@ -69,13 +69,17 @@ class Job(NamedTuple):
     reconfigures: bool = False  # changes the membership
     corrupts: bool = False  # damages a disk, and then replaces its member
     needs_peers: bool = False
+    on_rejected: Callable[[], None] = lambda: None  # it has given up its change of the membership
 
 
 class Task:
     """One job: its fault, its targets and whether it has been asked to finish."""
 
-    def __init__(self, fault: Fault, targets: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, fault: Fault, targets: tuple[str, ...] = (), on_rejected: Callable[[], None] = lambda: None
+    ) -> None:
         self.fault = fault
+        self.on_rejected = on_rejected  # see ``Job``
         self.targets = targets
         self.target = targets[0] if targets else ""
         self.ending = False  # the fault has been healed, so the job must restore the cluster and finish
@@ -170,7 +174,7 @@ class Operator(Generic[HostsT, ClusterT]):
             if self._would_lose_quorum(job, fault) or self._is_reconfiguring():
                 return None
             self._reconfiguring_host = host
-        task = self._tasks[host] = Task(fault, targets)
+        task = self._tasks[host] = Task(fault, targets, job.on_rejected)
         self.sim.start(host, partial(self._work, job, task))
 
         def heal() -> None:
@@ -281,6 +285,7 @@ class Operator(Generic[HostsT, ClusterT]):
             await self._join_and_leave(self._with_peers, name, task)
             return
         if not await self._add_member(client, name, learner=task.fault.amount > 0):
+            task.on_rejected()
             return
         while not task.ending:
             if task.fault.amount == 1:
@@ -320,6 +325,7 @@ class Operator(Generic[HostsT, ClusterT]):
             await self.wipe(client, task)
             return
         if not await self._remove_member(client, task.target, give_up=True):
+            task.on_rejected()
             return
         self.cluster.leave(task.target)
         added = False

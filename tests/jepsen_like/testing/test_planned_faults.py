@@ -38,6 +38,12 @@ def test_unfired_fault_of_a_hand_written_plan_is_named(schedule: str, message: s
     assert str(caught.value).count("never fired") == 1
 
 
+@pytest.mark.parametrize("schedule", ["grow@100+300", "replace@100+300:n2"])
+def test_change_of_the_membership_that_the_cluster_rejects_has_not_fired(schedule: str) -> None:
+    with pytest.raises(ValueError, match="never fired: the cluster has rejected the change"):
+        check(short_plan(schedule, nodes=3))  # the seed enables --strict-reconfig-check
+
+
 @pytest.mark.parametrize("fields", [{"optional_faults": True}, {"until": 0.2}])
 def test_optional_faults_and_those_of_a_shrunk_plan_need_not_fire(fields: dict[str, object]) -> None:
     assert not check(short_plan(NEVER, **fields)).faults_fired
