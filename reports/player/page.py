@@ -18,7 +18,6 @@ import zlib
 from collections.abc import Sequence
 from functools import cache
 from importlib import resources
-from urllib.parse import quote
 
 import msgspec
 
@@ -28,6 +27,7 @@ from tercet.sim.model.lab import LAB_WORLD
 from ..ablations import WITHOUT
 from ..i18n import LANGUAGES, Phrase, catalog, render_phrase
 from ..trace.view import View, view_of
+from .modules import import_map
 from .running import Frame, opening
 
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
@@ -35,8 +35,6 @@ LocalizedText = str | dict[str, str]
 
 #: The ``StageView.picture`` of a stage in which every stop describes its step.
 NO_PICTURE = -1
-
-_RELATIVE_IMPORT = re.compile(r'(?<= from ")\./')
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -181,7 +179,7 @@ def render_page(
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")
     parts = {
         "STYLE": _asset("style.css"),
-        "MODULES": _import_map(),
+        "MODULES": import_map("player/static/main.js", "player/static/core_worker.js"),
         "TITLE": html.escape(render_phrase(heading)),
         "DATA": data,
         "CORE": f'<script type="text/plain" id="core">{inside}</script>\n' if inside else "",
@@ -191,21 +189,6 @@ def render_page(
 
 def _in_first_language(text: LocalizedText) -> str:
     return text if isinstance(text, str) else next(iter(text.values()), "")
-
-
-@cache
-def _import_map() -> str:
-    """Return an import map, as JSON, that has each script in ``static/`` as a ``data:`` URL.
-
-    Such a URL cannot be the base of a relative one, so ``./name.js`` becomes ``player/name.js``.
-    """
-    files = (resources.files(__package__) / "static").iterdir()
-    imports = {}
-    for name in sorted(file.name for file in files if file.name.endswith(".js")):
-        source = _RELATIVE_IMPORT.sub("player/", _asset(name))
-        source += f"\n//# sourceURL=player/{name}"  # names the module in stack traces
-        imports[f"player/{name}"] = "data:text/javascript;charset=utf-8," + quote(source, safe=" (),;:=*{}[]")
-    return msgspec.json.encode({"imports": imports}).decode()
 
 
 @cache

@@ -369,7 +369,8 @@ class TestbedNemesis(ComposingNemesis):
     def _show_delayed_message(self, host: str, peer: str) -> None:
         """Show the first messages that a slow link or sender delays."""
         for number, (event, _) in self._active.items():
-            if Trait.ON_SEND in KINDS[event.fault].traits and event.targets in ((host,), (host, peer)):
+            delays = (Trait.ON_SEND | Trait.ONLY_DELAYS) in KINDS[event.fault].traits
+            if delays and event.targets in ((host,), (host, peer)):
                 self._delayed_message_counts[number] += 1
                 if self._delayed_message_counts[number] <= _DELAYS_SHOWN:
                     text = f"sends to {peer}, which will receive it {event.amount} ms late"

@@ -47,6 +47,7 @@ FOREIGN_NAMES_BY_MODULE = {
     "tercet.sim.applications.servers.import_table": {"_handle"},  # of ctypes
     "tercet.sim.search.fixtures": {"_request"},  # of pytest
     "tercet.sim.testbed.task_awaits": {"_callback", "_context"},  # of asyncio
+    "tercet.sim.testbed.trio_clocks": {"_deadline"},  # of Trio
 }
 
 

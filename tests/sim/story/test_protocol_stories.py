@@ -300,7 +300,9 @@ def test_datagram_has_its_fate(kind, targets, remarks):
         await world.host("client").run(send, "sink", b"hello")
         await trio.sleep(1)
 
-    shown = sorted(message.remark for message in messages_of(record(test)))
+    events = record(test)
+    assert any("ms late" in event.text for event in events) == (kind == "delay-message")
+    shown = sorted(message.remark for message in messages_of(events))
     assert [remark[:-2] if "read at" in remark else remark for remark in shown] == remarks
 
 
