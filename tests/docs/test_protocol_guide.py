@@ -19,6 +19,7 @@ PLANS = {
     "test_chain.py": "12303,cut-link@145+2100:c/monitor",
     "test_one_tail.py": "1,cut-link@200+4000:c/monitor",
 }
+SEED = ("-p", "_hypothesis_pytestplugin", "--hypothesis-seed=1")
 
 pytestmark = pytest.mark.costly
 
@@ -53,7 +54,7 @@ def test_lease_does_not_survive_a_leap_of_the_monitors_clock(tmp_path):
 
 def test_both_searches_find_the_mistake(tmp_path):
     write_files(tmp_path)
-    output = run_pytest(tmp_path, "--hypothesis-seed=1", "--tercet-jobs=1")
+    output = run_pytest(tmp_path, *SEED, "--tercet-jobs=1")
     assert "2 failed" in output, output
     assert "Violated property: linearizability" in output
     assert "the invariant one_tail raised this" in output
@@ -64,5 +65,5 @@ def test_fixed_protocol_passes_also_with_drifting_clocks(tmp_path):
     write_files(tmp_path, is_fixed=True)
     for path in tmp_path.glob("test_*.py"):
         path.write_text(path.read_text().replace('message,pause"', 'message,pause,clock-rate"'))
-    output = run_pytest(tmp_path, "--hypothesis-seed=1")
+    output = run_pytest(tmp_path, *SEED)
     assert "2 passed" in output, output
