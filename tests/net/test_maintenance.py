@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import errno
 import io
+from contextlib import closing
 from typing import Any
 
 import pytest
 import trio
 
+from tercet.core.etcd.data_dir import LOG_NAME
 from tercet.core.etcd.snapshot import HASH_BYTES, Import
+from tercet.core.etcd.wal import read_log
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import RpcClient
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
+from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
-from tests.support.simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster, run_checked
 
 _SERVICE = "/etcdserverpb.Maintenance/"
 
@@ -105,23 +110,55 @@ def test_metric_sources_run_on_a_simulated_member() -> None:
     in_cluster(test, members=1)
 
 
+async def download_snapshot(client: RpcClient) -> bytes:
+    snapshot = io.BytesIO()
+    call = (await client.connection()).start(_SERVICE + "Snapshot")
+    call.send(b"", end=True)
+    while (message := await call.receive()) is not None:
+        snapshot.write(rpc.SnapshotResponse.FromString(message).blob)
+    return snapshot.getvalue()
+
+
 def test_restore_on_a_full_disk_removes_its_database() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        snapshot = io.BytesIO()
         async with cluster.client("laptop") as client:
             await client.put(b"key", bytes(500_000))
-            call = (await client.connection()).start(_SERVICE + "Snapshot")
-            call.send(b"", end=True)
-            while (message := await call.receive()) is not None:
-                snapshot.write(rpc.SnapshotResponse.FromString(message).blob)
+            snapshot = await download_snapshot(client)
         world, disk = sim.world_for("laptop"), sim.host("laptop").disk
-        world.disk.write_atomic("/backup.db", snapshot.getvalue())
+        world.disk.write_atomic("/backup.db", snapshot)
         disk.capacity = disk.used() + 200_000
         with pytest.raises(OSError, match="space"):
             await restore(world, "/backup.db", RestoreOptions(data_dir="/restored"))
         assert world.disk.list("/restored/member/snap") == []
 
     in_cluster(test, members=1)
+
+
+@pytest.mark.parametrize(("hosts", "token", "keeps_id"), [
+    (["n1"], "etcd-cluster", True), (["n1"], "new", False), (["copy"], "etcd-cluster", False),
+    (["n1", "copy"], "etcd-cluster", False),
+])  # fmt: skip
+def test_restore_keeps_the_cluster_id_only_without_a_token_and_without_a_new_address(
+    hosts: list[str], token: str, keeps_id: bool
+) -> None:
+    members = {host: (f"http://{host}:2380",) for host in hosts}
+    options = RestoreOptions(
+        name=hosts[0], data_dir="/restored", initial_cluster=members, initial_cluster_token=token,
+        initial_advertise_peer_urls=members[hosts[0]],
+    )  # fmt: skip
+    simulation = Simulation(1, members=1, has_peers=True)  # otherwise a snapshot has no cluster ID
+    cluster = simulation.cluster
+
+    async def test() -> None:
+        world = simulation.sim.world_for("laptop")
+        async with cluster.client("laptop") as client:
+            world.disk.write_atomic("/backup.db", await download_snapshot(client))
+        await restore(world, "/backup.db", options)
+        with closing(world.disk.open(f"/restored/member/wal/{LOG_NAME}", read_only=True)) as file:
+            log = read_log([(LOG_NAME, file.read_at(0, file.size()))])
+        assert (log.cluster_id == cluster.replicas["n1"].cluster_id) == keeps_id
+
+    run_checked(simulation, test)
 
 
 def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, assert_type
 
@@ -218,6 +219,25 @@ def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_
             assert await subscriptions(db) == [("mail", 4, 0)]
 
     with_cluster(test, members=3, options=OPTIONS)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_next_turn_of_a_subscription_starts_at_the_stored_position(is_lost: bool) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            for _ in range(3):
+                await db.call(Till.add)
+            events = db.subscribe(Till, Added, name="mail")
+            with pytest.raises(tercet.LeaseLost) if is_lost else nullcontext():
+                async with events:
+                    assert await anext(events) == (1, Added(1))  # it has also fetched the others
+                    if is_lost:
+                        await db.delete(prefix="machine/till/", held=tercet.UNFENCED)
+                        await trio.sleep(10)
+            async with events:
+                assert [(await anext(events))[0] for _ in range(3)] == [1, 2, 3]
+
+    with_cluster(test, options=OPTIONS)
 
 
 @pytest.mark.costly

@@ -43,6 +43,11 @@ class Staff(tercet.StateMachine):
         salary: Any = self.salaries["ann"]
         Grades().check(salary)
 
+    @tercet.command
+    def audit(self, is_strict: bool) -> None:
+        if is_strict:
+            raise ValueError(self.salaries)
+
     @tercet.query
     def report(self) -> Any:
         return tuple(self.salaries.items())  # Tercet's own message quotes this
@@ -90,6 +95,8 @@ async def rpc_text(db: tercet.Client, method: str, request: Any) -> str:
 def test_failed_call_shows_its_details_only_to_a_reader_of_the_state() -> None:
     batch = machines_pb2.CallManyRequest()
     batch.calls.add(machine="staff", method="reorganize", arguments=["[]", "[]"])
+    after_success = machines_pb2.CallManyRequest()
+    after_success.calls.add(machine="staff", method="audit", arguments=["[false]", "[true]"])
     plain = machines_pb2.CallRequest(machine="staff", method="reorganize")
 
     async def test(world: tercet.SimulatedWorld) -> None:
@@ -105,6 +112,7 @@ def test_failed_call_shows_its_details_only_to_a_reader_of_the_state() -> None:
                     await error_text(partial(db.call, Staff.review)),
                     await error_text(partial(rpc_text, db, "Call", plain)),
                     await rpc_text(db, "CallMany", batch),
+                    await rpc_text(db, "CallMany", after_success),
                 ]
                 assert [SECRET in text for text in texts] == [user == "auditor"] * len(texts), texts
                 assert "Staff.reorganize: ValueError" in texts[0]

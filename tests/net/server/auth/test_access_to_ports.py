@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from tercet.core.rpc_errors import USER_EMPTY
 from tercet.net.config.command_line import parse
 from tercet.net.tls.context import ClientCredentials, peer_client_tls
 from tercet.net.tls.secret import Secret
@@ -94,6 +95,32 @@ def test_port_admits_only_valid_certificates(
             return await _admitted(world, name, {**contexts, "plaintext": None})
 
     assert run_in_world(test) == expected
+
+
+@pytest.mark.parametrize(("is_enabled", "error"), [("true", ""), ("false", USER_EMPTY.message)])
+def test_certificate_names_a_user_only_with_client_cert_auth(
+    is_enabled: str, error: str, certificates: Certificates
+) -> None:
+    flags = [*certificates.flags(), *certificates.flags("peer-"), f"--client-cert-auth={is_enabled}"]
+    config = parse([*_URLS, *flags, "--bcrypt-cost=4"], {}).config
+    steps = {
+        "Auth/UserAdd": {"name": "root", "password": "root"},
+        "Auth/UserGrantRole": {"user": "root", "role": "root"},
+        "Auth/AuthEnable": {},
+        "KV/Put": {"key": b"a"},
+    }
+
+    async def test(world: World) -> list[str]:
+        async with simulated_member(world, config, certificates.files):
+            port = Port(world, _PORTS["client"], client_context(certificates.pairs[_ROOT]))
+            errors = []
+            for name, fields in steps.items():
+                method = method_of(name)
+                errors.append((await port.grpc(method, method.request(**fields))).error)
+            port.close()
+            return errors
+
+    assert run_in_world(test) == ["", "", "", error]
 
 
 @pytest.mark.parametrize(("name", "expected"), [("client", {"client", "member"}), ("peer", {"member"})])

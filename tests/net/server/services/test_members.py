@@ -181,7 +181,8 @@ def test_remove_allows_a_down_member_but_protects_the_quorum() -> None:
     async def test(harness: ServiceHarness) -> None:
         members = harness.member.machine.members
         del harness.member.connected[N3]
-        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=N2)) == UNHEALTHY
+        for live_member in (N2, OWN):  # a member has no connection to itself, but is not down
+            assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=live_member)) == UNHEALTHY
         assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=N3)) == (0, "")
         members.load([view(OWN), view(N2, "")], [])
         assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=OWN)) == NOT_STARTED
