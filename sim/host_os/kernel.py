@@ -204,8 +204,8 @@ class Kernel(ThreadTable):
         self.call_log: CallRecorder | None = None
         #: Called in a thread whose sleep or timeout has expired.
         self.on_timeout: Callable[[], None] = lambda: None
-        #: Called when a program has returned, just before its process ends.
-        self.on_return: Callable[[], None] = lambda: None
+        #: Called when a step ends without a wait: the program has returned, or could have waited to receive.
+        self.on_step_end: Callable[[], None] = lambda: None
         #: The caller is inside ``observing``.
         self.is_observing = False
         #: By host, the ``SavedFiles`` with which its disk starts.

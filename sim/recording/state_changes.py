@@ -7,6 +7,7 @@ reads a message, changes its state, and then responds.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from enum import Enum
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final
@@ -102,6 +103,8 @@ def _text(value: object, limit: int) -> str | None:
         return None
     if isinstance(value, set | frozenset):  # its own order depends on the hash seed
         text = f"{{{', '.join(sorted(map(repr, value)))}}}"
+    elif isinstance(value, Enum):
+        text = str(value.name)
     else:
         text = repr(round(value, 6) if type(value) is float else value)
     return abbreviate(printable(text), limit)

@@ -84,6 +84,8 @@ class RecordedEnd:
         self.stream = bytearray()
         #: How and when this end was closed; None while it is open.
         self.ending: RecordedEnding | None = None
+        #: How many bytes of the peer's stream have reached its host.
+        self.arrived_count = 0
         #: The sends of ``stream``.
         self.sends: list[Transfer] = []
         #: Its reads of the peer's stream.
@@ -132,6 +134,10 @@ class RecordedEnd:
         origin = _NO_ORIGIN if traffic.causes is None else traffic.causes.on_send()
         self.sends.append(Transfer(len(self.stream), traffic.moment(), author, origin))
         connection.grow(len(data))
+
+    def on_arrival(self, count: int) -> None:
+        if not self._connection.traffic.is_stopped:
+            self.arrived_count += count
 
     def on_read(self, count: int) -> None:
         connection = self._connection

@@ -76,6 +76,8 @@ class EndpointObserver(Protocol):
 
     def on_send(self, data: bytes) -> None: ...
 
+    def on_arrival(self, count: int) -> None: ...
+
     def on_read(self, count: int) -> None: ...
 
     def on_end(self, ending: Ending) -> None: ...
@@ -418,6 +420,8 @@ class Pipe:
             if data:
                 self.buffer.append(data)
                 self.buffered += len(data)
+                if receiver.observer is not None:
+                    receiver.observer.on_arrival(len(data))
                 checksum = 0 if self.carries_tls or self.is_opaque else crc32(data)
                 self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, checksum)
             if segment.fin and not split_at:

@@ -11,6 +11,7 @@ class Fate(StrEnum):
 
     READ = ""
     IN_FLIGHT = "in flight"
+    NOT_ARRIVED = "never arrived"
     UNREAD = "never read"
     DROPPED = "lost"
     CUT = "lost: the link is cut"

@@ -20,6 +20,9 @@ PLANS = {
     "test_one_tail.py": "1,cut-link@200+4000:c/monitor",
 }
 SEED = ("-p", "_hypothesis_pytestplugin", "--hypothesis-seed=1")
+SLOW_TAIL = """\
+    world.inflict("clock-rate", world.host("c"), amount=-50_000)
+    for name in NODES:"""
 
 pytestmark = pytest.mark.costly
 
@@ -64,6 +67,6 @@ def test_both_searches_find_the_mistake(tmp_path):
 def test_fixed_protocol_passes_also_with_drifting_clocks(tmp_path):
     write_files(tmp_path, is_fixed=True)
     for path in tmp_path.glob("test_*.py"):
-        path.write_text(path.read_text().replace('message,pause"', 'message,pause,clock-rate"'))
+        path.write_text(path.read_text().replace("    for name in NODES:", SLOW_TAIL))
     output = run_pytest(tmp_path, *SEED)
     assert "2 passed" in output, output

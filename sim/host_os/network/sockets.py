@@ -192,6 +192,9 @@ class Socket(socket.socket):
         if unsupported_flags:
             refuse(call, f"the flags {unsupported_flags:#x} are not simulated")
         if ready():
+            # A thread that works off a backlog never waits, but each message is still a step of its own.
+            if call == "socket.recv" and self._may_wait() and asyncio._get_running_loop() is None:
+                current_kernel().on_step_end()
             return
         is_nonblocking_call = not self._may_wait() or flags & _MSG_DONTWAIT
         if is_nonblocking_call:

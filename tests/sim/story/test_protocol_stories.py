@@ -268,7 +268,7 @@ def test_response_of_a_timer_has_the_cause_of_its_request():
         (b"\xff" * 30, None, f"<30 bytes: {'ff ' * 24}...>"),
         (b"", None, "<empty>"),
         (b'{"a":1}', json.loads, "{'a': 1}"),
-        (b"{", json.loads, "<1 bytes: 7b> (decode raised JSONDecodeError)"),
+        (b"{", lambda _: 1 / 0, "<1 bytes: 7b> (decode raised ZeroDivisionError: division by zero)"),
         (b"x", lambda _: "\x1b\n", "\\x1b\\n"),
     ],
 )
@@ -430,6 +430,26 @@ def test_story_has_the_events_that_mention_a_value_in_the_error():
         raise AssertionError("t41 was lost")
 
     assert [line for line in story_of(record(test, "3")) if " > " in line] == ["client > a b prepare t41"]
+
+
+@pytest.mark.parametrize(("kind", "fate"), [("isolate", "never arrived"), ("pause", "never read")])
+def test_story_has_the_message_that_a_fault_holds_up_on_an_open_connection(kind, fate):
+    async def commit():
+        async with await trio.open_tcp_stream("tail", PORT) as stream:
+            await trio.sleep(1)
+            await stream.send_all(b"commit")
+            await trio.sleep(9)
+
+    async def test(world):
+        world.host("tail", trio_node, None)
+        await trio.sleep(0.05)
+        world.host("client", commit)
+        await trio.sleep(0.5)
+        world.inflict(kind, "tail")
+        await trio.sleep(2)
+        raise AssertionError
+
+    assert f"client > tail commit  ({fate})" in story_of(record(test))
 
 
 def test_repetitions_of_a_lost_message_share_a_line_with_its_fault():

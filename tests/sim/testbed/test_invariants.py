@@ -392,6 +392,9 @@ def test_invariant_can_report_a_situation_and_is_counted():
         (lead, one_leader, TypeError, "plain function"),
         (lambda: 1 / 0, one_leader, ZeroDivisionError, "the exposed state of a raised this"),
         ({"leads": True}, lead, TypeError, "an invariant must be a plain function"),
+        ({"leads": 0}, lambda states: states["a"].leads, AssertionError, "the invariant returned 0"),
+        ({"leads": False}, lambda states: (one.leads for one in states.values()), TypeError, "use all"),
+        ({"leads": False}, lambda states: [one.leads for one in states.values()], TypeError, "use all"),
         ({"leads": True}, lambda states: states["b"], LookupError, "no host 'b', only a"),
     ],
 )
@@ -407,6 +410,60 @@ def test_mistake_fails_the_test_with_its_cause(state, invariant, error, message)
 
     with pytest.raises(error, match=message):
         tercet.SimulatedWorld(1).run(test)
+
+
+def test_state_that_the_test_itself_exposes_is_rejected():
+    async def test(world):
+        tercet.expose({"leads": True})
+
+    with pytest.raises(ValueError, match="not in a constructor that the test calls"):
+        tercet.SimulatedWorld(1).run(test)
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_field_that_would_hide_another_of_its_host_is_rejected(processes):
+    async def program():
+        for _ in range(2 // processes):
+            tercet.expose({"leads": True})
+        await trio.sleep(9)
+
+    async def test(world):
+        world.always(one_leader)
+        for _ in range(processes):
+            world.host("a", program)
+        await trio.sleep(1)
+
+    with pytest.raises(ValueError, match="on one host have the field 'leads'"):
+        tercet.SimulatedWorld(1).run(test)
+
+
+def test_each_message_of_a_threads_backlog_is_a_step():
+    def program():
+        state = {"last": b""}
+        tercet.expose(state)
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.bind(("0.0.0.0", 7))
+            for data in (b"1", b"2", b"3"):
+                sock.sendto(data, ("a", 7))
+                time.sleep(0.1)
+            while True:
+                state["last"] = sock.recv(9)
+
+    assert [state.last for state in states_seen(program)] == [b"", b"1", b"2", b"3"]
+
+
+def test_flat_entries_of_a_log_are_copied_too():
+    async def program():
+        state = {"dicts": [{"term": 1}], "tuples": [(1, "x")]}
+        tercet.expose(state)
+        await trio.sleep(1)
+        state["dicts"][0]["term"] = 2
+        state["tuples"].append((2, "y"))
+
+    assert [vars(state) for state in states_seen(program)] == [
+        {"dicts": [{"term": 1}], "tuples": [(1, "x")]},
+        {"dicts": [{"term": 2}], "tuples": [(1, "x"), (2, "y")]},
+    ]
 
 
 def test_expose_does_nothing_outside_a_simulation():

@@ -90,3 +90,11 @@ def test_embedded_member_keeps_serving(kind, amount):
         return await program.wait()
 
     assert tercet.SimulatedWorld(1).run(test) == "9"
+
+
+def test_fractional_amount_is_rejected():
+    async def test(world):
+        world.inflict("clock-rate", world.host("a"), amount=1.05)
+
+    with pytest.raises(ValueError, match=r"must be an integer, in ppm; got 1\.05"):
+        tercet.SimulatedWorld(1).run(test)
