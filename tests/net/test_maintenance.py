@@ -16,7 +16,8 @@ from tercet.core.etcd.wal import read_log
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
-from tercet.net.startup.restore import RestoreOptions, restore
+from tercet.net.config.data_directory import DataDirectory
+from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
@@ -134,14 +135,15 @@ def test_restore_on_a_full_disk_removes_its_database() -> None:
     in_cluster(test, members=1)
 
 
-@pytest.mark.parametrize(("hosts", "token", "keeps_id"), [
-    (["n1"], "etcd-cluster", True), (["n1"], "new", False), (["copy"], "etcd-cluster", False),
-    (["n1", "copy"], "etcd-cluster", False),
+@pytest.mark.parametrize(("hosts", "scheme", "token", "keeps_id"), [
+    (["n1"], "http", "etcd-cluster", True), (["n1"], "https", "etcd-cluster", True),
+    (["n1"], "http", "new", False), (["copy"], "http", "etcd-cluster", False),
+    (["n1", "copy"], "http", "etcd-cluster", False),
 ])  # fmt: skip
 def test_restore_keeps_the_cluster_id_only_without_a_token_and_without_a_new_address(
-    hosts: list[str], token: str, keeps_id: bool
+    hosts: list[str], scheme: str, token: str, keeps_id: bool
 ) -> None:
-    members = {host: (f"http://{host}:2380",) for host in hosts}
+    members = {host: (f"{scheme}://{host}:2380",) for host in hosts}
     options = RestoreOptions(
         name=hosts[0], data_dir="/restored", initial_cluster=members, initial_cluster_token=token,
         initial_advertise_peer_urls=members[hosts[0]],
@@ -157,8 +159,36 @@ def test_restore_keeps_the_cluster_id_only_without_a_token_and_without_a_new_add
         with closing(world.disk.open(f"/restored/member/wal/{LOG_NAME}", read_only=True)) as file:
             log = read_log([(LOG_NAME, file.read_at(0, file.size()))])
         assert (log.cluster_id == cluster.replicas["n1"].cluster_id) == keeps_id
+        # A leftover --force-new-cluster must not split the restored members.
+        assert DataDirectory(world, "/restored").identity().has_used_force_flag == (len(hosts) > 1)
 
     run_checked(simulation, test)
+
+
+def test_restore_overwrites_nothing_but_a_request_to_found_a_cluster() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        world = sim.world_for("laptop")
+        disk = world.disk
+        async with cluster.client("laptop") as client:
+            disk.write_atomic("/backup.db", await download_snapshot(client))
+        for path in ("/used/found", "/used/other", "/requested/found", "/wal/log"):
+            disk.make_dirs(path.rpartition("/")[0])
+            disk.write_atomic(path, b"")
+        for options, error in [
+            (RestoreOptions(data_dir="/used"), "not empty"),
+            (RestoreOptions(data_dir="/backup.db"), "could not be read"),
+            (RestoreOptions(data_dir="/requested", wal_dir="/wal"), "exists"),
+            (RestoreOptions(data_dir="/requested", bump_revision=5), "--mark-compacted"),
+            (RestoreOptions(data_dir="/requested", mark_compacted=True), "--mark-compacted"),
+        ]:
+            with pytest.raises(RestoreError, match=error):
+                await restore(world, "/backup.db", options)
+        assert (sorted(disk.list("/used")), disk.list("/requested")) == (["found", "other"], ["found"])
+        await restore(world, "/backup.db", RestoreOptions(data_dir="/requested"))
+        assert disk.list("/requested") == ["member"]  # after a loss of the data, the request would apply
+        assert DataDirectory(world, "/requested").last_build()  # so an older build checks the format
+
+    in_cluster(test, members=1)
 
 
 def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> None:

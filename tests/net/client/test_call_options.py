@@ -182,7 +182,6 @@ def test_serializable_reads_need_no_quorum() -> None:
     with_cluster(test, members=3, options=OPTIONS)
 
 
-@pytest.mark.costly
 def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_again() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
@@ -374,7 +373,6 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
     with_cluster(test, options=OPTIONS)
 
 
-@pytest.mark.costly
 def test_new_lock_is_accepted_by_a_leader_that_applies_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         await trio.sleep(3)

@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 import trio.abc
+from click.testing import CliRunner
 
 import tercet
+from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import RealNetwork
+from tercet.net.tls import commands
 
 from tests.support.e2e.processes import TIMEOUT, free_ports
 from tests.support.net.tls.certificates import Authority
@@ -73,9 +76,52 @@ async def test_tls_variables_apply_and_failures_are_definite_with_a_cause(
     assert await put(tls_endpoint, **files) == first + 2
 
 
+async def test_client_takes_the_intended_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    secret = {"TERCET_SECRET": "5e" * 32}
+    export = ["--from-secret", "--client=root", f"--out={tmp_path}/certs"]
+    assert CliRunner().invoke(commands.certs, export, env=secret).exit_code == 0
+    files = {"CACERT": "ca.crt", "CERT": "root.crt", "KEY": "root.key"}
+    as_root = {f"ETCDCTL_{name}": str(tmp_path / "certs" / file) for name, file in files.items()}
+    # The variables, the arguments, and the error.
+    cases: list[tuple[dict[str, str], dict[str, Any], str]] = [
+        (secret, {}, ""),
+        (secret | {"ETCDCTL_INSECURE_TRANSPORT": "false"}, {}, ""),
+        (secret | {"ETCDCTL_USER": "app"}, {}, "permission denied"),
+        (secret | {"ETCDCTL_USER": "app:p"}, {}, "permission denied"),
+        (secret | {"ETCDCTL_USER": "root:wrong"}, {}, "authentication failed"),
+        (as_root | {"TERCET_SECRET": "5f" * 32}, {}, ""),
+        (as_root, {"user": "app"}, "authentication failed"),  # it must not become the certificate's user
+        (as_root, {"secret": secret["TERCET_SECRET"], "user": "app"}, "permission denied"),
+        ({}, {"tls": tmp_path / "certs", "user": "root"}, ""),
+        ({}, {"tls": tmp_path / "certs", "user": "app", "password": "p"}, "permission denied"),
+    ]
+    endpoint = f"127.0.0.1:{free_ports(1)[0]}"
+    flags: Any = {"listen_client_urls": f"http://{endpoint}", "listen_peer_urls": [], "bcrypt_cost": 4}
+    flags |= {"data_dir": tmp_path / "n1", "secret": secret["TERCET_SECRET"], "timeout": TIMEOUT}
+    async with tercet.member("n1", **flags) as db:
+        for method, request in [
+            ("UserAdd", rpc.AuthUserAddRequest(name="root", password="p")),
+            ("UserAdd", rpc.AuthUserAddRequest(name="app", password="p")),
+            ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),
+            ("AuthEnable", rpc.AuthEnableRequest()),
+        ]:
+            await db._rpc.call(f"/etcdserverpb.Auth/{method}", request, bytes)
+        for variables, options, error in cases:
+            with monkeypatch.context() as patch:
+                for name, value in variables.items():
+                    patch.setenv(name, value)
+                with pytest.raises(tercet.Rejected, match=error) if error else nullcontext():
+                    await put(endpoint, **options)
+
+
 def test_invalid_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="at least one endpoint"):
         tercet.connect([])
+    with pytest.raises(OSError, match="typo"):
+        tercet.connect("db:2379", cacert="typo.pem")
+    tercet.connect("http://db:2379", cacert="typo.pem")  # it does not use the file
+    with pytest.raises(ValueError, match="tls= replaces"):
+        tercet.connect(tls="certs", cacert="ca.crt")
     monkeypatch.setenv("ETCDCTL_INSECURE_TRANSPORT", "maybe")
     with pytest.raises(ValueError, match="ETCDCTL_INSECURE_TRANSPORT must be true or false"):
         tercet.connect_sync()

@@ -140,10 +140,30 @@ def test_secret_encrypts_every_port_but_that_for_metrics():
     config = parse(flags.split(), {"TERCET_SECRET": SECRET}).config
     assert config.listen_client_urls == ("https://0.0.0.0:2379",)
     assert config.listen_client_http_urls == ("https://0.0.0.0:2382",)
+    assert config.advertise_client_urls == ("https://db:2379",)
     assert config.listen_peer_urls == ("https://localhost:2380",)
     assert config.listen_metrics_urls == ("http://0.0.0.0:2381",)
     assert config.reject_cross_origin  # a browser would present an imported certificate for any page
     assert SECRET not in repr(config) and "PRIVATE KEY" not in repr(config)
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "tls-dir=certs", "peer-cert-allowed-cn=n2", "peer-cert-allowed-hostname=n2",
+        *(
+            port + setting
+            for port in ("", "peer-")
+            for setting in (
+                "auto-tls", "cert-file=c", "key-file=k", "trusted-ca-file=ca", "client-cert-file=c",
+                "client-key-file=k",
+            )
+        ),
+    ],
+)  # fmt: skip
+def test_secret_overrides_no_flag_for_certificates_silently(flag):
+    with pytest.raises(ValueError, match=f"both a secret and --{flag.partition('=')[0]}"):
+        guarded(f"--{flag}", {"TERCET_SECRET": SECRET})
 
 
 def test_secret_in_a_configuration_file_is_rejected_without_being_quoted(tmp_path):

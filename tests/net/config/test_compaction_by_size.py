@@ -56,3 +56,17 @@ def test_full_embedded_member_compacts_unless_its_retention_is_zero(retention: A
                 await db.range(prefix="key", revision=revision)
 
     tercet.SimulatedWorld(1, clients=0).run(test)
+
+
+def test_embedded_member_compacts_before_it_is_full() -> None:
+    async def test(_: tercet.SimulatedWorld) -> None:
+        flags: Any = {"heartbeat_interval": 1000, "election_timeout": 5000, "quota_backend_bytes": 1 << 20}
+        async with tercet.member("n1", **flags) as db:
+            revision = await db.put("key", "old")
+            for _put in range(40):  # 1.2 times the quota
+                await db.put("large", "x" * (32 << 10))
+                await trio.sleep(0.2)
+            with pytest.raises(tercet.Rejected, match="compacted"):
+                await db.range(prefix="key", revision=revision)
+
+    tercet.SimulatedWorld(1, clients=0).run(test)

@@ -147,15 +147,6 @@ def test_configuration_file_follows_the_same_rule(tmp_path: Path, retention: str
     run(test)
 
 
-def test_revision_mode_needs_a_retention() -> None:
-    async def test(_: tercet.SimulatedWorld) -> None:
-        with pytest.raises(ValueError, match="needs auto_compaction_retention"):
-            async with member(auto_compaction_mode="revision"):
-                pass
-
-    run(test)
-
-
 def test_watches_events_and_recipes_continue_after_compactions() -> None:
     started: list[str] = []
 

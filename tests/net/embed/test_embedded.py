@@ -403,6 +403,12 @@ def test_body_exception_propagates_and_stops_the_member() -> None:
         ({"initial_cluster": "n2=http://127.0.0.1:2380"}, "n1"),
         ({"proxy": "on"}, "do not start a member"),
         ({"help": True}, "do not start a member"),
+        ({"auto_compaction_mode": "revision"}, "needs auto_compaction_retention"),
+        ({"tls": ""}, "tls= would have no effect"),
+        ({"tls": "missing", "peers": {"n1": "n1"}}, "missing"),
+        ({"peers": {}}, "peers must include"),
+        ({"peers": {"n1": "n1", "n2": "n2"}, "listen_peer_urls": []}, "runs alone"),
+        ({"initial_cluster": "n1=http://n1:1,n2=http://n2:1", "listen_peer_urls": []}, "runs alone"),
         ({"timeout": 0}, "timeout must be > 0"),
     ],
 )
@@ -410,6 +416,17 @@ def test_invalid_flags_are_rejected(flags: dict[str, Any], text: str) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         with pytest.raises((ValueError, tercet.MemberStopped), match=text):
             async with single_member(**flags):
+                pass
+
+    run(test)
+
+
+def test_proxy_flag_is_rejected_although_the_directory_has_a_members_data() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with single_member():
+            pass
+        with pytest.raises(ValueError, match="do not start a member"):  # it would ignore its secret
+            async with single_member(proxy="on"):
                 pass
 
     run(test)

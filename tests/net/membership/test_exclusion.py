@@ -21,8 +21,7 @@ from tests.support.net.startup.disasters import (
     reboot,
     take_failure,
 )
-
-pytestmark = pytest.mark.costly
+from tests.support.plugins.tiers import costly_except
 
 
 def roles(cluster: Cluster) -> tuple[str, str, str]:
@@ -33,7 +32,7 @@ def roles(cluster: Cluster) -> tuple[str, str, str]:
     return leader, first, second
 
 
-@pytest.mark.parametrize("force_new_cluster", [False, True])
+@pytest.mark.parametrize("force_new_cluster", costly_except([False, True], [True]))
 @pytest.mark.parametrize(
     ("has_old_copy", "diagnosis"), [(True, InconsistentData), (False, AlreadyStarted)], ids=["old", "empty"]
 )
@@ -76,6 +75,7 @@ def test_member_that_has_lost_an_acknowledged_write_never_votes_again(
     in_unchecked_cluster(test)
 
 
+@pytest.mark.costly
 def test_record_of_missing_data_ends_when_the_wal_is_back() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")
@@ -99,6 +99,7 @@ def test_record_of_missing_data_ends_when_the_wal_is_back() -> None:
     in_unchecked_cluster(test)
 
 
+@pytest.mark.costly
 def test_record_of_missing_data_ends_when_the_member_is_added_again() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, victim, other = roles(cluster)

@@ -198,7 +198,6 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
     in_cluster(test, members=2, **LOOSE)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("endpoint", ["n1", "n2"])
 def test_acknowledged_removal_of_the_second_voter_survives_a_power_cut(endpoint: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:

@@ -118,6 +118,10 @@ def test_connected_client_is_rejected_only_where_it_would_misread() -> None:
                 with pytest.raises(tercet.Rejected, match=REMEDY):
                     await anext(db.subscribe(machine, *renumbered.events, since=0))
             assert await db.call(renumbered.names) == ["PAID"]
+            async with db.subscribe(active, *active.events, name="receipts"):
+                with trio.fail_after(1), pytest.raises(tercet.Rejected, match=REMEDY):  # without its turn
+                    async with db.subscribe(renumbered, *renumbered.events, name="receipts"):
+                        pass
 
             # Subscribers at one position share a request only if their enums are the same.
             async def expect_event() -> None:

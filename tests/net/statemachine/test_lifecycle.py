@@ -319,8 +319,13 @@ def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_i
                 await db.call(Votes.add, 2)
                 with pytest.raises(tercet.Conflict, match="lost its turn"):
                     await events.acknowledge(1)
-            async with db.subscribe(Votes, Added, name="mailer") as events:
-                assert await anext(events) == (1, Added(2))
+            async with db.subscribe(Votes, Added, name="mailer") as other:
+                assert await anext(other) == (1, Added(2))
+                await other.acknowledge(1)
+            await db.call(Votes.add, 3)
+            async with events:  # its next turn has a position in the imported state
+                assert await anext(events) == (2, Added(5))
+            assert await anext(db.subscribe(Votes, Added, since=1)) == (2, Added(5))
 
     with_cluster(test, options=options(Votes))
 

@@ -144,9 +144,9 @@ async def test_member_with_a_secret_and_certificates_is_rejected(options, monkey
 
 
 def test_client_with_a_secret_and_certificates_as_arguments_is_rejected():
-    for options in ({"tls": "certs"}, {"cacert": "ca.crt"}):
+    for option in ("tls", "cacert", "cert", "key", "insecure_skip_tls_verify"):
         with pytest.raises(ValueError, match="secret= replaces"):
-            tercet.connect(secret=OLD, **options)
+            tercet.connect(secret=OLD, **{option: "given"})
 
 
 # Admission.

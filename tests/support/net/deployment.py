@@ -379,13 +379,17 @@ def run(test: Callable[[Deployment], Awaitable[None]]) -> None:
     tercet.SimulatedWorld(1).run(lambda world: test(Deployment(world)))
 
 
-def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+def on_deployment(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Turn an async function into a test. It gets a new deployment, and then pytest's parameters."""
 
-    @pytest.mark.costly
     def run_test(**parameters: Any) -> None:
         run(lambda site: test(site, **parameters))
 
     _, *parameters = inspect.signature(test).parameters.values()
     run_test.__signature__ = inspect.Signature(parameters)
     return run_test
+
+
+def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Like ``on_deployment``, for a costly test."""
+    return pytest.mark.costly(on_deployment(test))

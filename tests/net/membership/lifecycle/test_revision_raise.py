@@ -20,8 +20,9 @@ from tercet.net.startup.revision_raise import append_raise
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
 from tests.support.net.startup.disasters import in_unchecked_cluster, put, reboot
+from tests.support.plugins.tiers import costly_except
 
 YEAR_NS = 365 * 86_400 * 10**9
 
@@ -96,8 +97,8 @@ async def test_node_raises_its_revision_once_and_others_join_it(site: Deployment
 
 
 @pytest.mark.parametrize("has_peers", [True, False])
-@pytest.mark.parametrize("version", [0, RAISED_REVISION - 1])
-@simulated
+@pytest.mark.parametrize("version", costly_except([0, RAISED_REVISION - 1], [RAISED_REVISION - 1]))
+@on_deployment
 async def test_tokens_rise_across_two_restores_of_one_file(
     site: Deployment, has_peers: bool, version: int
 ) -> None:
@@ -154,7 +155,7 @@ async def test_power_cut_between_the_raise_and_the_first_request_leads_to_one_ra
     assert has_served and operations > 2
 
 
-@simulated
+@on_deployment
 async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Deployment) -> None:
     node = await found_alone(site, max_apply_version=RAISED_REVISION - 1)
     await site.recover(node)
@@ -167,7 +168,7 @@ async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Dep
     assert site.raft_node(node).machine.store.compacted == -1
 
 
-@simulated
+@on_deployment
 async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deployment) -> None:
     node = await found_alone(site)
     clock = site.world._sim.host(node.host).clock
@@ -183,9 +184,9 @@ async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deplo
     assert "the clock has" in site.messages(node)
 
 
-@pytest.mark.parametrize("how", ["restore", "recover"])
+@pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
 @pytest.mark.parametrize("unread_count", [0, 2])
-@simulated
+@on_deployment
 async def test_subscription_ends_when_its_client_follows(
     site: Deployment, how: str, unread_count: int
 ) -> None:
@@ -215,6 +216,20 @@ async def test_subscription_ends_when_its_client_follows(
             assert (await anext(named))[0] == 1
 
 
+@pytest.mark.parametrize(("active", "limit", "is_raised"), [(-1, -1, False), (-1, 0, True), (0, -1, True)])
+@on_deployment
+async def test_raise_needs_a_limit_or_an_active_version_that_allows_it(
+    site: Deployment, active: int, limit: int, is_raised: bool
+) -> None:
+    node = await found_alone(site, max_apply_version=RAISED_REVISION + active)
+    await site.until(lambda: site.raft_node(node).machine.apply_version.active == RAISED_REVISION + active)
+    await trio.sleep(1)  # the backend saves that version
+    await site.recover(node)
+    node.flags["max_apply_version"] = RAISED_REVISION + limit
+    await start(site, node)
+    assert (await next_token(site, node) > 1000) == is_raised
+
+
 @simulated
 async def test_restore_of_several_voters_keeps_the_revision(site: Deployment) -> None:
     nodes = await site.found("ab")
@@ -227,7 +242,6 @@ async def test_restore_of_several_voters_keeps_the_revision(site: Deployment) ->
     assert await next_token(site, nodes[0]) < 1000
 
 
-@pytest.mark.costly
 def test_recovered_member_with_etcds_flags_keeps_its_revision() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")

@@ -92,6 +92,8 @@ def test_max_learners_limits_the_number_of_learners(most: int, added: int) -> No
         ("MemberAdd", rpc.MemberAddRequest(peerURLs=["http://c:1", "http://n102:2380"]), EXISTS),
         ("MemberAdd", rpc.MemberAddRequest(peerURLs=["http://c:99999"]), BAD_URLS),
         ("MemberRemove", rpc.MemberRemoveRequest(ID=1234), NOT_FOUND),
+        ("MemberRemove", rpc.MemberRemoveRequest(), NOT_FOUND),
+        ("MemberPromote", rpc.MemberPromoteRequest(), NOT_FOUND),
         ("MemberUpdate", rpc.MemberUpdateRequest(ID=1234, peerURLs=["http://c:1"]), NOT_FOUND),
         ("MemberUpdate", rpc.MemberUpdateRequest(ID=OWN, peerURLs=["http://n102:2380"]), EXISTS),
         ("MemberUpdate", rpc.MemberUpdateRequest(ID=N2), BAD_URLS),
@@ -212,6 +214,37 @@ def test_learner_is_promoted_once_it_has_90_percent_of_the_log() -> None:
         promoted = members.get(LEARNER)
         assert promoted is not None and not promoted.is_learner
         assert await status(harness, "MemberPromote", promotion) == VOTES
+
+    with_harness(test)
+
+
+@pytest.mark.parametrize(
+    ("names", "is_strict", "is_unfit", "expected"),
+    [
+        (["n", ""], True, False, (0, "")),  # with the learner, 3 of 4 voters have started
+        (["", ""], True, False, NOT_STARTED),
+        (["", ""], False, False, (0, "")),
+        (["n", "", ""], True, False, (0, "")),
+        (["n", "n"], True, True, NOT_READY),
+        (["n", "n"], False, True, NOT_READY),
+    ],
+)
+def test_promotion_needs_a_fit_learner_and_a_quorum_of_started_voters(
+    names: list[str], is_strict: bool, is_unfit: bool, expected: tuple[int, str]
+) -> None:
+    async def test(harness: ServiceHarness) -> None:
+        others = [view(200 + number, name) for number, name in enumerate(names)]
+        harness.member.machine.members.load([view(OWN), *others, view(LEARNER, learner=True)], [])
+        harness.member.fitness.has_reported_unfit = lambda member_id: is_unfit and member_id == LEARNER
+        assert await status(harness, "MemberPromote", rpc.MemberPromoteRequest(ID=LEARNER)) == expected
+
+    with_harness(test, strict_reconfig_check=is_strict)
+
+
+def test_learner_can_be_removed_from_an_unhealthy_cluster() -> None:
+    async def test(harness: ServiceHarness) -> None:
+        harness.member.machine.members.load([view(OWN), view(N2, ""), view(LEARNER, learner=True)], [])
+        assert await status(harness, "MemberRemove", rpc.MemberRemoveRequest(ID=LEARNER)) == (0, "")
 
     with_harness(test)
 
