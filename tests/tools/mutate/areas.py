@@ -76,4 +76,23 @@ AREAS: Final = {
         " net/server/machines/rollout.py",
         "tests/net/statemachine/test_*.py tests/net/server/machines",
     ),
+    "services": Area(
+        "net/member.py net/embed/embedded.py net/embed/in_process.py net/embed/directory_lock.py"
+        " net/server/services/__init__.py net/server/services/cluster.py"
+        " net/server/services/state_machines.py net/server/services/machine_events.py"
+        " net/server/machines/leader.py net/server/machines/router.py net/membership/auto_promote.py"
+        " net/startup/restore.py net/startup/revision_raise.py net/config/secret.py net/client/connect.py"
+        " net/client/state_machines.py",
+        "tests/net/test_member*.py tests/net/test_maintenance.py tests/net/embed tests/net/tls/test_secret.py"
+        " tests/net/config/test_access.py tests/net/config/test_compaction_by_size.py"
+        " tests/net/server/services/test_cluster.py tests/net/server/services/test_members.py"
+        " tests/net/server/auth/test_access_*.py tests/net/server/auth/test_worker_leases.py"
+        " tests/net/membership/test_promotion_guards.py tests/net/membership/test_exclusion.py"
+        " tests/net/membership/test_membership.py tests/net/membership/lifecycle/test_peers.py"
+        " tests/net/membership/lifecycle/test_re[qv]*.py tests/net/client/test_connect.py"
+        " tests/net/client/test_call_options.py tests/net/client/test_*machine*.py"
+        " tests/net/statemachine/test_*call*.py tests/net/statemachine/test_key_*.py"
+        " tests/net/statemachine/test_error_permissions.py tests/net/statemachine/test_invalid_requests.py"
+        " tests/net/statemachine/test_lifecycle.py tests/net/statemachine/test_renamed_class.py",
+    ),
 }
