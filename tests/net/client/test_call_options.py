@@ -373,6 +373,22 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
     with_cluster(test, options=OPTIONS)
 
 
+def test_follower_responds_only_after_it_has_applied_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        await trio.sleep(1)
+        url = follower_url(setting)
+        async with tercet.connect(url) as db:
+            await db.call(Till.add)
+            slow = setting.cluster.replicas[setting.cluster.host_at(url)].applier
+            has_work = Applier.has_work.fget
+            until = trio.current_time() + 0.5
+            is_due = property(lambda one: has_work(one) and (one is not slow or trio.current_time() > until))
+            monkeypatch.setattr(Applier, "has_work", is_due)
+            assert await db.call(Till.add) == await db.call(Till.read, serializable=True) == 2
+
+    with_cluster(test, members=3, options=OPTIONS)
+
+
 def test_new_lock_is_accepted_by_a_leader_that_applies_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         await trio.sleep(3)

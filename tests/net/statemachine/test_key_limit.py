@@ -139,3 +139,11 @@ def test_client_raises_database_full_without_an_alarm(
         tercet.SimulatedWorld(1, clients=0).run(test)
     else:
         tercet.SimulatedWorld(1, members=3, machines=[Till]).run(test)
+
+
+def test_member_without_a_quota_accepts_keys() -> None:
+    async def test(_: tercet.SimulatedWorld) -> None:
+        async with tercet.member("n1", machines=[Till], quota_backend_bytes=-1) as db:
+            assert [await db.call(Till.charge, idempotency_key=key) for key in "abca"] == [1, 2, 3, 1]
+
+    tercet.SimulatedWorld(1, clients=0).run(test)

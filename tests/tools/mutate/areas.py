@@ -93,6 +93,7 @@ AREAS: Final = {
         " tests/net/client/test_call_options.py tests/net/client/test_*machine*.py"
         " tests/net/statemachine/test_*call*.py tests/net/statemachine/test_key_*.py"
         " tests/net/statemachine/test_error_permissions.py tests/net/statemachine/test_invalid_requests.py"
-        " tests/net/statemachine/test_lifecycle.py tests/net/statemachine/test_renamed_class.py",
+        " tests/net/statemachine/test_lifecycle.py tests/net/statemachine/test_renamed_class.py"
+        " tests/net/statemachine/test_deployments.py tests/net/membership/lifecycle/test_moves.py",
     ),
 }

@@ -11,7 +11,7 @@ import trio
 
 from tercet.sim.testbed.host import ProgramExited
 
-from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
 from tests.support.plugins.tiers import nightly_except
 
 STEPS_MAX = 15
@@ -217,7 +217,7 @@ async def test_removed_member_stops_waiting_for_a_last_voter_that_has_moved_or_w
     assert "removed from the cluster" in str(a.error)
 
 
-@simulated
+@on_deployment
 async def test_removed_member_that_keeps_running_is_superseded_by_its_last_leader(site: Deployment) -> None:
     nodes = await site.found("ab")
     await trio.sleep(6)  # until the cluster counts as healthy
