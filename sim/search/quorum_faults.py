@@ -2,7 +2,7 @@
 
 Such a protocol survives every single fault, even if it is wrong. Its mistakes show only if one round leaves
 the replicas in different states, and a later round gets its replies from other replicas. So each plan
-disturbs one round of a run without faults, and then decides which replicas the following rounds hear. It has
+disturbs one round of a run without faults, and then decides which replicas the following rounds use. It has
 the seed of that run, and therefore repeats it up to the round.
 """
 
@@ -112,7 +112,7 @@ class QuorumFaults:
     # -- the plans --------------------------------------------------------------------------------
 
     def _partial_request(self, target: Round) -> list[Fault]:
-        """Let a round reach only a minority. The next rounds hear that minority, and later ones do not.
+        """Let a round reach only a minority. The next rounds use that minority, and later ones do not.
 
         A read that returns an unfinished write without completing it is then contradicted by a later read.
         """
@@ -166,7 +166,7 @@ class QuorumFaults:
         return replies + cuts + self._isolate(start, minority, lag=_duration_ms(target) + _ARRIVAL_MS)
 
     def _other_majority(self, target: Round) -> list[Fault]:
-        """Let a round reach a bare majority, of which later rounds hear as few as possible, and those last.
+        """Let a round reach a bare majority, of which later rounds use as few as possible, and those last.
 
         A caller that trusts its first reply, or the most common one, then misses an acknowledged write.
         """
@@ -223,7 +223,7 @@ class QuorumFaults:
         return delays + restarts
 
     def _restart(self, target: Round) -> list[Fault]:
-        """Let a round reach a bare majority, of which later rounds hear only a replica that has restarted.
+        """Let a round reach a bare majority, of which later rounds use only a replica that has restarted.
 
         That replica is then the only source of an acknowledged write, so it must not have lost it.
         """
@@ -286,7 +286,7 @@ class QuorumFaults:
     def _isolate(
         self, trigger: Send, replicas: Sequence[str], lag: int = 0, duration: int = 0
     ) -> list[Fault]:
-        """Return the faults that keep all callers from hearing these replicas. 0 is the long duration."""
+        """Return the faults that keep all callers from using these replicas. 0 is the long duration."""
         duration = duration or self._long_ms
         faults = []
         for replica in replicas:

@@ -1,6 +1,6 @@
 """Recognize the rounds of a quorum protocol in a run, without knowing its messages.
 
-A *round* is a series of equal requests that one host, its *caller*, sends to several servers, at once or in
+A *round* is a series of equal requests that one host, its *caller*, sends to several servers, together or in
 turn. The servers that get such requests in any round are its *replicas*. Requests of an unknown protocol are
 equal if they come from the same call stack (``testbed.sent_requests``).
 """

@@ -82,6 +82,7 @@ CALLS: dict[str, Row] = {
     "SimulatedHost.run": lambda env: env.world.clients[0].run(append, env.effects),
     "SimulatedWorld.run_clients": lambda env: env.world.run_clients(append, env.effects),
     "SimulatedWorld.deploy": lambda env: env.world.deploy(Ticker),
+    "SimulatedWorld.wait_for_leader": lambda env: env.world.wait_for_leader(),
     "SimulatedWorld.wait_until_healed": lambda env: env.world.wait_until_healed(),
 }
 BLOCKS: dict[str, Row] = {

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from tests.support.paths import ROOT
 from tests.tools.mutate import command
+from tests.tools.mutate.areas import AREAS, Area
 
 TESTS = """
 from tercet.core.lease.lessor import minimum_ttl
@@ -65,8 +66,13 @@ def test_diff_covers_every_package_and_no_match_is_an_error(
 ) -> None:
     compared: list[str] = []
     monkeypatch.chdir(ROOT)
-    monkeypatch.setattr(command, "SCOPE", "core/lease")
+    monkeypatch.setattr(command, "AREAS", dict.fromkeys(AREAS, Area("core/lease", "")))
     monkeypatch.setattr(command, "_changed_lines", lambda _, path: compared.append(path))
     result = CliRunner().invoke(command.main, ["--diff", "HEAD", "--cache", str(tmp_path)])
     assert "net/member.py" in compared
     assert result.exit_code == 1 and "no mutant matches" in result.output
+
+
+def test_each_pattern_of_an_area_matches_a_path() -> None:
+    patterns = [pattern for area in AREAS.values() for field in area for pattern in field.split()]
+    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []

@@ -23,6 +23,9 @@ async def test_only_the_leader_publishes_and_reads_are_linearizable_by_default(e
         await leader.proclaim("new")
         published = await anext(election.leaders())
         assert published is not None and published.value == "new"
+    with pytest.raises(tercet.OutcomeUnknown):  # the attempt without a response may have been applied
+        await leader.proclaim("late")
+    env.client.loses_responses = False
     with pytest.raises(tercet.Conflict):
         await leader.proclaim("late")
     assert not any(request.serializable for request in env.client.requests["Range"])
