@@ -118,6 +118,7 @@ def disturbed_run() -> SimulationResult:
         await trio.sleep(0.1)
         world.inflict("pause", "node6")
         await client.run(_send, "unread", "node6")
+        await trio.sleep(0.1)
         await client.run(history.record, read)
         history.check("register")
 
