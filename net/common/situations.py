@@ -5,11 +5,12 @@ Production code may call it, so this module does not import the simulator.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from typing import Final
 
-#: Receives the situations of the simulated run that is in progress. None outside a run.
-_receiver: Callable[[str], None] | None = None
+from .simulation_hook import SimulationHook
+
+#: Passes the argument of each call of ``reached`` to the simulated run.
+SITUATIONS: Final = SimulationHook[str]()
 
 
 def reached(situation: str) -> None:
@@ -41,18 +42,4 @@ def reached(situation: str) -> None:
 
     Source: Antithesis, "Sometimes assertions".
     """
-    receiver = _receiver  # another thread may end the run between the check and the call
-    if receiver is not None:
-        receiver(situation)
-
-
-@contextmanager
-def reporting_situations_to(receiver: Callable[[str], None]) -> Iterator[None]:
-    """Pass the argument of each call of ``reached`` in the body to ``receiver``."""
-    global _receiver
-    previous = _receiver
-    _receiver = receiver
-    try:
-        yield
-    finally:
-        _receiver = previous
+    SITUATIONS.send(situation)

@@ -88,7 +88,9 @@ def _differences(path: str, old: Any, new: Any) -> Iterator[StateChange]:
         return
     if isinstance(old, SimpleNamespace) and isinstance(new, SimpleNamespace):
         for name in vars(old) | vars(new):
-            yield from _differences(f"{path}.{name}", *(vars(one).get(name, _ABSENT) for one in (old, new)))
+            old_part = vars(old).get(name, _ABSENT)
+            new_part = vars(new).get(name, _ABSENT)
+            yield from _differences(f"{path}.{name}", old_part, new_part)
     elif isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _differences(f"{path}[{key!r}]", old.get(key, _ABSENT), new.get(key, _ABSENT))

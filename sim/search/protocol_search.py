@@ -112,7 +112,8 @@ class ProtocolSearch:
         cuts = plan_link_cuts(self._baseline, self._kinds, self._long_ms, shard, rng)
         self._coverage.add_planned(cuts)
         attempts = self._plan_at_quorums(self._baseline, rng)
-        baseline_count = shard.part_of(_BASELINES_WITH_LINK_CUTS if cuts else _BASELINES) if attempts else 0
+        baselines_of_all_shards = _BASELINES_WITH_LINK_CUTS if cuts else _BASELINES
+        baseline_count = shard.part_of(baselines_of_all_shards) if attempts else 0
         if seed_count is not None:
             cuts = [cut for position, cut in enumerate(cuts) if position < seed_count or not cut.has_restart]
             baseline_count = min(baseline_count, max(seed_count // (len(attempts) + 1), 1))

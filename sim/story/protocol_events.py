@@ -60,7 +60,8 @@ class _Run:
     def effects_of(self, call: CallEvent) -> Iterator[tuple[int, _Step]]:
         """Yield what a call has sent, and what has followed from that, each with its distance."""
         end = inf if call.end is None else call.end
-        sent = [one for one in self._messages.values() if one.host == call.host and call.at <= one.at < end]
+        of_host = (message for message in self._messages.values() if message.host == call.host)
+        sent = [message for message in of_host if call.at <= message.at < end]
         # Other tasks of the host may send heartbeats meanwhile. But a client may also leave all sends to one.
         own = [message for message in sent if message.is_for_suspect] or sent
         pending: list[tuple[_Step, int]] = [(message, 0) for message in own]
