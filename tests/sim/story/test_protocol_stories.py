@@ -19,6 +19,7 @@ from tercet.sim.recording.timeline import MessageEvent, MessageReadEvent, StateE
 from tercet.sim.search.failure_report import events_of
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
+from tercet.sim.story.folding import fold_events
 from tercet.sim.story.selection import tell_story
 from tercet.sim.story.text import Labels, line_text
 
@@ -450,6 +451,16 @@ def test_story_has_the_message_that_a_fault_holds_up_on_an_open_connection(kind,
         raise AssertionError
 
     assert f"client > tail commit  ({fate})" in story_of(record(test))
+
+
+@pytest.mark.parametrize(("cause", "lines"), [(0, [[1, 3], [2]]), (2, [[1], [2], [3]])])
+def test_equal_replies_share_a_line_unless_one_would_precede_its_request(cause, lines):
+    events = [
+        MessageEvent(at=0.001, host="a", target="client", number=1, content="ok"),
+        MessageEvent(at=0.002, host="client", target="b", number=2, content="get"),
+        MessageEvent(at=0.003, host="b", target="client", number=3, content="ok", cause=cause),
+    ]
+    assert [[message.number for message in fold] for fold in fold_events(events, set())] == lines
 
 
 def test_repetitions_of_a_lost_message_share_a_line_with_its_fault():

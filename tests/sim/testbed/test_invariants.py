@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
 import sys
@@ -450,6 +451,29 @@ def test_each_message_of_a_threads_backlog_is_a_step():
                 state["last"] = sock.recv(9)
 
     assert [state.last for state in states_seen(program)] == [b"", b"1", b"2", b"3"]
+
+
+def wait_for_an_event():
+    threading.Event().wait(1)
+
+
+def wait_for_a_file_lock():
+    with open("lock", "w") as first, open("lock", "w") as second:
+        fcntl.flock(first, fcntl.LOCK_EX)
+        threading.Timer(1, fcntl.flock, [first, fcntl.LOCK_UN]).start()
+        fcntl.flock(second, fcntl.LOCK_EX)
+
+
+@pytest.mark.parametrize(("wait", "is_seen"), [(wait_for_an_event, True), (wait_for_a_file_lock, False)])
+def test_wait_of_a_thread_ends_its_step_unless_it_is_a_file_call(wait, is_seen):
+    def program():
+        state = {"is_waiting": True}
+        tercet.expose(state)
+        wait()
+        state["is_waiting"] = False
+        time.sleep(9)
+
+    assert [state.is_waiting for state in states_seen(program)] == [True] * is_seen + [False]
 
 
 def test_flat_entries_of_a_log_are_copied_too():
