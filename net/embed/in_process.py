@@ -65,6 +65,7 @@ class LocalClient(RpcClient):
     ) -> None:
         settings = DialSettings(endpoints, request_timeout)
         super().__init__(lambda _: LocalConnector(world, settings, self._open_local_channel), login)
+        world.probe.add_source(self.metrics.samples)  # the member's /metrics includes them
         self.ping_application = ping_application
         self._complete_advice = complete_advice
         self._certificate_user = certificate_user

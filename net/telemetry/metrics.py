@@ -182,6 +182,16 @@ class Metrics:
         return text
 
 
+def render_samples(samples: Iterable[Sample]) -> str:
+    """Render only these counters and gauges in the Prometheus text format."""
+    scalars: dict[str, dict[Labels, float]] = {}
+    for sample in samples:
+        scalars.setdefault(sample.metric, {})[sample.labels] = sample.value
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(MetricsSnapshot(scalars, {}, frozenset(), always=frozenset()))
+    return generate_latest(registry).decode()
+
+
 def histogram_of(probe: object, metric: str, **labels: str) -> Histogram:
     """Return a histogram series, so that a hot path can observe without a label lookup.
 
@@ -199,7 +209,9 @@ class MetricsSnapshot(Collector):
         scalars: dict[str, dict[Labels, float]],
         histograms: dict[str, dict[Labels, Histogram]],
         counters: frozenset[str],
+        always: frozenset[str] = ALWAYS,
     ) -> None:
+        self._always = always
         self._scalars = scalars
         self._histograms = histograms
         self._counters = counters
@@ -209,7 +221,7 @@ class MetricsSnapshot(Collector):
         scalars = self._scalars
         histograms = self._histograms
         # These metrics are exported with the value 0 even before their first update.
-        for name in sorted(ALWAYS):
+        for name in sorted(self._always):
             definition = DEFINITIONS[name]
             if definition.kind == "histogram":
                 histograms.setdefault(name, {(): Histogram(definition.buckets)})

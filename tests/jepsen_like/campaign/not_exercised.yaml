@@ -12,6 +12,8 @@ It gives up durability, which the checkers require: >
 It needs a real process: >
   --memory-mlock
 
+It sends no request: Client.metrics
+
 It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 

@@ -32,6 +32,7 @@ EXEMPT = {
     "Attempt.fenced_call": "Only the writes of Client call it.",
     "Attempt.is_held": "It only raises TypeError.",
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
+    "Client.metrics": "It sends no request.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",
     "LeaderHandle.plain_handle": "Only the writes of Client call it.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",

@@ -63,6 +63,7 @@ CALLS: dict[str, Row] = {
     "Client.remove_member": lambda env: env.db.remove_member(1),
     "Client.status": lambda env: env.db.status(),
     "Client.health": lambda env: env.db.health(),
+    "Client.metrics": lambda env: env.db.metrics(),
     "Client.transfer_leadership": lambda env: env.db.transfer_leadership(1),
     "Client.save_snapshot": lambda env: env.db.save_snapshot("backup.db"),
     "Election.leader": lambda env: env.db.election("primary").leader(),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from logging import DEBUG, ERROR, INFO, WARNING
-from typing import Any
 
 import pytest
 import trio
@@ -40,14 +39,12 @@ class Bench:
 
     def __init__(self, world: World, action: Callable[[Run], object], *, has_table: bool = False) -> None:
         async def task(key: str, run: Run) -> None:
-            assert self.probe.gauges["tercet_spread_tasks"] == 1
             if isinstance(error := action(run), Exception):
                 raise error
 
         self.log = SpreadLog()
         self.events: list[TaskEvent] = []
         self.bugs: list[BaseException] = []
-        self.probe: Any = world.probe
         world = replace(
             world, report_task=self.events.append, report_bug=lambda _, error: self.bugs.append(error)
         )
@@ -89,7 +86,7 @@ def test_return_is_routine_only_for_a_row(has_table: bool, levels: list[int]) ->
         bench = Bench(world, lambda run: None, has_table=has_table)
         run = Run(new_claim(world))
         assert await bench.runner.run("a", run) is Reason.RETURNED
-        assert run.lost and not run.claim.running and bench.probe.gauges["tercet_spread_tasks"] == 0
+        assert run.lost and not run.claim.running
         assert bench.events == [
             TaskEvent("start", "work", "x", "a", 7),
             TaskEvent("end", "work", "x", "a", 7, Reason.RETURNED),
@@ -141,19 +138,7 @@ def test_each_slow_cleanup_is_reported_once_when_it_is_due() -> None:
             for warnings in (0, 1, 2, 2):
                 assert len(log.warnings) == warnings
                 await trio.sleep(1.1)
-            probe: Any = world.probe
-            assert probe.gauges["tercet_spread_tasks"] == 2
+            assert len(claim.running) == 2
         assert all("rebalanced" in warning for warning in log.warnings)
 
     run_in_world(test)
-
-
-def test_counters_have_the_reason_as_a_label(monkeypatch: pytest.MonkeyPatch) -> None:
-    counted: list[dict[str, str]] = []
-
-    async def test(world: World) -> None:
-        monkeypatch.setattr(type(world.probe), "count", lambda *_, **labels: counted.append(labels))
-        await Bench(world, lambda run: None).runner.run("a", Run(new_claim(world)))
-
-    run_in_world(test)
-    assert counted == [{"block": "work"}, {"block": "work", "reason": "returned"}]

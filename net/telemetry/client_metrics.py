@@ -1,0 +1,57 @@
+"""The metrics of one client: its tasks and its mirrors. Only the client's event loop may use them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from .metrics import Labels, Sample
+
+
+class _Series(NamedTuple):
+    metric: str
+    labels: Labels
+
+
+class ClientMetrics:
+    """Counters and gauges. ``metric_names.DEFINITIONS`` has their types and help texts."""
+
+    def __init__(self) -> None:
+        self._totals: defaultdict[_Series, float] = defaultdict(float)
+        self._measured: list[tuple[_Series, Callable[[], float]]] = []
+
+    def add(self, metric: str, amount: float = 1, /, **labels: str) -> None:
+        """Add to a counter or a gauge, which starts at 0 and lasts as long as the client."""
+        self._totals[_Series(metric, tuple(sorted(labels.items())))] += amount
+
+    @contextmanager
+    def measuring(self, metric: str, read: Callable[[], float], /, **labels: str) -> Iterator[None]:
+        """Export ``read()`` as a gauge during the body. Of several with equal labels, the highest counts."""
+        gauge = (_Series(metric, tuple(sorted(labels.items()))), read)
+        self._measured.append(gauge)
+        try:
+            yield
+        finally:
+            self._measured.remove(gauge)
+
+    def samples(self, **labels: str) -> list[Sample]:
+        """Return the current values, each with these further labels."""
+        from .metrics import Sample  # lazy: slow to import
+
+        values = dict(self._totals)
+        for series, read in self._measured:
+            value = read()
+            values[series] = max(value, values.get(series, value))
+        return [
+            Sample(series.metric, value, (*series.labels, *labels.items()))
+            for series, value in values.items()
+        ]
+
+    def render(self, process: str) -> str:
+        """Return the samples in Prometheus' text format, with the label ``process``."""
+        from .metrics import render_samples  # lazy: slow to import
+
+        return render_samples(self.samples(process=process))
