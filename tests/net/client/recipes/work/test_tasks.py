@@ -25,6 +25,7 @@ from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.wakeup import WaitList
 from tercet.net.statemachine.jobs.methods import Report
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.telemetry.client_metrics import ClientMetrics
 from tercet.net.world import World
 
 from tests.support.net.replica_bench import JumpingClock
@@ -51,7 +52,8 @@ class Bench:
         self.state = WorkerState[Job](slots=1)
         self.changed = WaitList()
         self.handles: list[Attempt] = []
-        client: Any = SimpleNamespace(world=replace(world, clock=self.clock, report_task=self.events.append))
+        world = replace(world, clock=self.clock, report_task=self.events.append)
+        client: Any = SimpleNamespace(world=world, metrics=ClientMetrics())
         config = worker_config(Queue.jobs, self.task, (), "a", 1, (), TIMEOUT)
         log = TaskLog(self.clock, LOGGER, "the worker")
         self.tasks = Tasks(client, config, self.state, self.changed, log, nursery)
