@@ -46,6 +46,8 @@ def test_group_and_its_copies_match_dicts(
         assert list(rows.scan(start, stop)) == list(rows.scan(start, stop, reverse=True))[::-1] == inside
         for other_rows, other_model in pairs:
             assert rows.differing_keys(other_rows) == sorted(model.keys() ^ other_model.keys())
+            changed = sorted(key for key in model | other_model if model.get(key) != other_model.get(key))
+            assert rows.differing_keys(other_rows, with_values=True) == changed
 
 
 def test_comparison_skips_shared_nodes_and_gives_up_at_its_limit() -> None:
@@ -54,6 +56,7 @@ def test_comparison_skips_shared_nodes_and_gives_up_at_its_limit() -> None:
     changed[b"new"] = changed[bytes(8)] = b"other"
     with patch.object(group, "COMPARED_NODES_MAX", 4):
         assert changed.differing_keys(rows) == [b"new"]
+        assert changed.differing_keys(rows, with_values=True) == [bytes(8), b"new"]
         assert Group().differing_keys(rows) is None
 
 

@@ -323,10 +323,18 @@ class StampedCodec(Codec):
     hidden attributes, which the active class lacks, from a decoded value over to its next encoding.
     """
 
-    __slots__ = ("_base", "_converter", "_has_hidden_attributes", "_shape", "_stamp_prefix", "_stored_forms")
+    __slots__ = (
+        "_base",
+        "_converter",
+        "_has_hidden_attributes",
+        "_only_decodes",
+        "_shape",
+        "_stamp_prefix",
+        "_stored_forms",
+    )
 
     def __init__(
-        self, base: Codec, stored: Stored, functions: ConversionsByName, stored_forms: StoredForms
+        self, base: Codec, stored: Stored, functions: ConversionsByName, stored_forms: StoredForms | None
     ) -> None:
         """Wrap the codec of a field, so that it can read the values of earlier classes.
 
@@ -336,7 +344,7 @@ class StampedCodec(Codec):
             functions: The user's conversions, by name.
             stored_forms: Remembers the data from which the running call has decoded each record, so that
                 attributes which this class lacks (hidden ones) are written back. All fields share it, because
-                a call may move a record from one to another.
+                a call may move a record from one to another. None: the codec only decodes.
         """
         # ``Codec.__init__`` is not called, because ``base`` does the work. Set only its public attributes.
         self.name = base.name
@@ -350,7 +358,8 @@ class StampedCodec(Codec):
         #: The start of a row that has had all migrations.
         self._stamp_prefix = stamp_prefix(stored.stamp)
         self._converter = Converter(stored.migrations, functions)
-        self._stored_forms = stored_forms
+        self._only_decodes = stored_forms is None
+        self._stored_forms = {} if stored_forms is None else stored_forms
 
     def is_current(self, row: bytes) -> bool:
         """Return whether a stored value needs no migration."""
@@ -381,8 +390,9 @@ class StampedCodec(Codec):
         without_hidden = _copy_plain_data(with_hidden)
         _remove_hidden_attributes(self._shape, without_hidden, enclosing=_TOP_LEVEL)
         value = self._to_declared_type(without_hidden)
-        # Link each record in ``value`` to its part of ``with_hidden``, where ``encode`` finds the attributes.
-        self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
+        if not self._only_decodes:
+            # Link each record in ``value`` to its part of ``with_hidden``, where ``encode`` finds attributes.
+            self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
         return value
 
     def _to_declared_type(self, plain: Any) -> Any:

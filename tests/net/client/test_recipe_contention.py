@@ -201,7 +201,7 @@ def test_idle_workers_of_one_client_share_a_watch(requests: list[str]) -> None:
             with trio.move_on_after(1):
                 await work([], WORKERS, db)
             assert requests.count("/etcdserverpb.Watch/Watch") == 1
-            assert not db._mirrors._mirrors
+            assert not db._caches._caches
 
     with_cluster(test)
 

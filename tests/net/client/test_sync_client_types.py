@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 CLIENT = ROOT / "net" / "client"
 CLASSES = {
     node.name: node
-    for path in (*CLIENT.glob("*.py"), *CLIENT.glob("recipes/*.py"))
+    for path in (*CLIENT.glob("*.py"), *CLIENT.glob("recipes/*.py"), *CLIENT.glob("mirror/*.py"))
     for node in ast.walk(ast.parse(path.read_text()))
     if isinstance(node, ast.ClassDef)
 }

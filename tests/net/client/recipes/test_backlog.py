@@ -13,7 +13,7 @@ from tercet.net.client.recipes.backlog import (
     Contention,
     QueueKeys,
 )
-from tercet.net.client.recipes.mirror import Mirrors
+from tercet.net.client.recipes.key_cache import KeyCaches
 from tercet.net.client.rpc.values import Put
 
 from tests.support.net.client.recipes import (
@@ -29,7 +29,7 @@ KEYS = QueueKeys(b"q")
 
 async def open_backlog(env: RecipeEnv, contention: Contention | None = None) -> Backlog:
     backlog = Backlog(env.client, KEYS, contention or Contention(env.client))
-    await env.enter(Mirrors(env.client).open("q", lambda: backlog))
+    await env.enter(KeyCaches(env.client).open("q", lambda: backlog))
     return backlog
 
 

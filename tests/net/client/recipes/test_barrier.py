@@ -94,7 +94,7 @@ async def test_party_reads_again_on_a_new_connection(env: RecipeEnv) -> None:
 
 
 @recipe_test
-async def test_party_with_a_late_response_finds_its_round_in_the_mirror(env: RecipeEnv) -> None:
+async def test_party_with_a_late_response_finds_its_round_in_the_cache(env: RecipeEnv) -> None:
     with env.client.delaying("Txn response", only=0):
         parties = [await env.enter(env.db.barrier("b", 2)) for _ in range(3)]
     await settle()

@@ -21,7 +21,7 @@ async def test_release_wakes_only_the_oldest_waiter(env: RecipeEnv, size: int) -
     holders = [await env.enter(env.other.semaphore("s", size)) for _ in range(size)]
     waiters = [await env.enter(env.db.semaphore("s", size)) for _ in range(2)]
     reads = env.client.take_calls().count("Range")
-    assert reads == len(env.client.events) == (0 if size == 1 else 1)  # one slot needs no mirror
+    assert reads == len(env.client.events) == (0 if size == 1 else 1)  # one slot needs no cache
     await holders[0].leave()
     assert states(*waiters) == ["inside", "entering"]
     assert env.client.calls.count("Txn") == 1
@@ -53,7 +53,7 @@ async def test_waiter_whose_key_is_deleted_queues_again_immediately(env: RecipeE
 
 
 @recipe_test
-async def test_stale_mirror_wakes_no_waiter(env: RecipeEnv) -> None:
+async def test_stale_cache_wakes_no_waiter(env: RecipeEnv) -> None:
     for db in (env.other, env.other, env.db):
         await env.enter(db.semaphore("s", 2))
     env.client.calls.clear()
@@ -65,7 +65,7 @@ async def test_stale_mirror_wakes_no_waiter(env: RecipeEnv) -> None:
 
 
 @recipe_test
-async def test_waiter_with_a_late_read_finds_its_slot_in_the_mirror(env: RecipeEnv) -> None:
+async def test_waiter_with_a_late_read_finds_its_slot_in_the_cache(env: RecipeEnv) -> None:
     holders = [await env.enter(env.other.semaphore("s", 2)) for _ in range(2)]
     with env.client.delaying("Txn response", only=1):
         waiters = [await env.enter(env.db.semaphore("s", 2)) for _ in range(2)]

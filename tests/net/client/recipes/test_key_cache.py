@@ -1,4 +1,4 @@
-"""The life cycle and the retries of a mirror, here that of a queue."""
+"""The life cycle and the retries of a cache, here that of a queue."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tercet.core.rpc_errors import (
     RpcRejected,
 )
 from tercet.net.client.recipes.backlog import Backlog, Contention, QueueKeys
-from tercet.net.client.recipes.mirror import Mirrors
+from tercet.net.client.recipes.key_cache import KeyCaches
 
 from tests.support.net.client.recipes import (
     RecipeEnv,
@@ -23,7 +23,7 @@ from tests.support.net.client.recipes import (
 
 
 @recipe_test
-async def test_mirror_lasts_as_long_as_its_users(env: RecipeEnv) -> None:
+async def test_cache_lasts_as_long_as_its_users(env: RecipeEnv) -> None:
     queue = env.db.queue("q")
     first = await env.enter(queue.take())
     second = await env.enter(queue.take())
@@ -38,12 +38,12 @@ async def test_mirror_lasts_as_long_as_its_users(env: RecipeEnv) -> None:
 
 
 @recipe_test
-async def test_next_user_after_the_last_gets_a_new_mirror(env: RecipeEnv) -> None:
-    mirrors = Mirrors(env.client)
+async def test_next_user_after_the_last_gets_a_new_cache(env: RecipeEnv) -> None:
+    caches = KeyCaches(env.client)
     create = partial(Backlog, env.client, QueueKeys(b"q"), Contention(env.client))
-    async with mirrors.open("q", create) as first, mirrors.open("q", create) as second:
+    async with caches.open("q", create) as first, caches.open("q", create) as second:
         assert first is second
-    async with mirrors.open("q", create) as third:
+    async with caches.open("q", create) as third:
         assert third is not first
 
 
@@ -60,7 +60,7 @@ async def test_transient_errors_are_retried_with_pauses_and_others_are_raised(en
 async def test_periodic_read_finds_a_missed_change_and_resets_the_backoff(
     env: RecipeEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tercet.net.client.recipes.mirror.RECHECK_SECONDS", 0.2)
+    monkeypatch.setattr("tercet.net.client.recipes.key_cache.RECHECK_SECONDS", 0.2)
     env.client.errors["Txn"] = [tercet.Unavailable("no leader")] * 5
     worker = await env.enter(env.db.queue("q").take())
     await trio.sleep(2)

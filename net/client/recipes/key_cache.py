@@ -1,6 +1,6 @@
 """Local copies of a recipe's keys, through which a client waits once for all of its tasks.
 
-With one watch for each waiting task, every change would cost as many messages as there are tasks. A mirror
+With one watch for each waiting task, every change would cost as many messages as there are tasks. A cache
 has one watch, and wakes only the tasks that can proceed. It can be stale, so a task that it wakes still
 sends its own request to acquire a slot or to claim a job.
 """
@@ -21,7 +21,7 @@ from ..rpc.client import RpcClient
 from .mutex import RECHECK_SECONDS
 
 
-class Mirror(ABC):
+class KeyCache(ABC):
     """A copy of some keys, which a background task updates while any task uses it."""
 
     def __init__(self, client: RpcClient) -> None:
@@ -51,27 +51,27 @@ class Mirror(ABC):
         """Apply the changes that follow the read. Return to read again."""
 
 
-AnyMirror = TypeVar("AnyMirror", bound=Mirror)
+AnyCache = TypeVar("AnyCache", bound=KeyCache)
 
 
-class Mirrors:
-    """The mirrors that the tasks of one client are using."""
+class KeyCaches:
+    """The caches that the tasks of one client are using."""
 
     def __init__(self, client: RpcClient) -> None:
         self._client = client
-        self._mirrors: dict[Hashable, Mirror] = {}
+        self._caches: dict[Hashable, KeyCache] = {}
 
     @asynccontextmanager
-    async def open(self, key: Hashable, create: Callable[[], AnyMirror]) -> AsyncIterator[AnyMirror]:
-        """Yield the mirror for ``key``, or a new one. A failed update cancels the body, and raises."""
-        if key not in self._mirrors:
-            self._mirrors[key] = create()
-        mirror = cast("AnyMirror", self._mirrors[key])
-        mirror.users += 1
+    async def open(self, key: Hashable, create: Callable[[], AnyCache]) -> AsyncIterator[AnyCache]:
+        """Yield the cache for ``key``, or a new one. A failed update cancels the body, and raises."""
+        if key not in self._caches:
+            self._caches[key] = create()
+        cache = cast("AnyCache", self._caches[key])
+        cache.users += 1
         try:
-            async with in_background(lambda: self._client.connector.share(mirror, mirror.follow)):
-                yield mirror
+            async with in_background(lambda: self._client.connector.share(cache, cache.follow)):
+                yield cache
         finally:
-            mirror.users -= 1
-            if not mirror.users:
-                del self._mirrors[key]
+            cache.users -= 1
+            if not cache.users:
+                del self._caches[key]

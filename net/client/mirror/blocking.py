@@ -1,0 +1,117 @@
+"""``SyncMirror``, the result of ``SyncClient.mirror``."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+from tercet.core.errors import TercetError
+
+from ..bridges.blocking_bridge import BlockingProxy, Connector
+from .config import MirrorConfig
+from .mirror import Mirror
+from .state import TableState
+
+if TYPE_CHECKING:
+    from ..sync import SyncIterator
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class _Copy:
+    """The mirror of one process."""
+
+    mirror: Mirror[Any, Any]
+    has_loaded: bool = False
+
+    async def load(self) -> None:
+        """On Trio: wait for the first state. After an error, the mirror keeps trying."""
+        self.mirror._follower.start()
+        await self.mirror.latest()
+        self.has_loaded = True
+
+
+class SyncMirror(Generic[K, V]):
+    """The blocking ``Mirror``, with the same methods. It can be a global variable, also before ``fork()``.
+
+    ``with`` is optional. The first use in each process waits for the table, and raises as ``latest`` does.
+    The mirror follows its table until its block ends, its client is closed, or nothing refers to it.
+
+    Example::
+
+        class Shop(tercet.StateMachine):
+            prices: tercet.Table[str, int]
+
+        prices = tercet.connect_sync().mirror(Shop.prices)
+
+        def price_of_tea() -> int | None:
+            return prices.current().get("tea")
+    """
+
+    def __init__(self, connector: Connector, config: MirrorConfig) -> None:
+        self._connector = connector
+        self._config = config
+        self._copies: dict[Any, _Copy] = {}  # by session, of which each process has its own
+        # A program that calls ``db.mirror`` for each request must not collect more and more copies.
+        self._close: Callable[[], object] = weakref.finalize(self, _stop_copies, self._copies)
+        self._is_closed = False
+
+    def __enter__(self) -> Self:
+        try:
+            self._mirror()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_closed = True
+        self._close()
+
+    @property
+    def age(self) -> float:
+        """See ``Mirror.age``."""
+        with suppress(TercetError):
+            return self._mirror().age
+        return inf
+
+    def current(self, max_age: float | None = None) -> TableState[K, V]:
+        """See ``Mirror.current``."""
+        return self._mirror().current(max_age)
+
+    def latest(self) -> TableState[K, V]:
+        """See ``Mirror.latest``."""
+        state: TableState[K, V] = self._connector.session().run(self._mirror().latest)
+        return state
+
+    def changes(self, max_age: float | None = None) -> SyncIterator[tuple[TableState[K, V], list[K]]]:
+        """See ``Mirror.changes``."""
+        changes = BlockingProxy(self._connector, lambda _: self._mirror()).changes(max_age)
+        changes._owner = self  # the mirror stops when nothing refers to it
+        return changes  # type: ignore[no-any-return]
+
+    def _mirror(self) -> Mirror[K, V]:
+        """Return the mirror of this process, once it has been loaded."""
+        if self._is_closed:
+            raise RuntimeError(f"the mirror of {self._config.name} is closed: call db.mirror again")
+        session = self._connector.session()
+        copy = self._copies.get(session)
+        if copy is None:
+            # Several threads may get here together. With ``setdefault``, they all use the same copy.
+            copy = self._copies.setdefault(session, _Copy(Mirror(session.value._client, self._config)))
+        if not copy.has_loaded:
+            session.run(copy.load)
+        return copy.mirror
+
+
+def _stop_copies(copies: dict[Any, _Copy]) -> None:
+    """Stop the copy of this process. The garbage collector may call this in any thread."""
+    for session, copy in list(copies.items()):
+        if not session.guard.forked:
+            session.on_trio(copy.mirror._follower.stop)
