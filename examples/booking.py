@@ -1,7 +1,6 @@
 """A FastAPI service that sells seats: ``uvicorn --app-dir examples --factory booking:create_app``."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from typing import Annotated
 
 from fastapi import Depends, FastAPI, Header, Request
@@ -40,7 +39,7 @@ Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1, max_length=10
 def create_app(send: Send = print_mail) -> FastAPI:
     """Create the service. It has no state of its own, so any number of instances can run."""
 
-    @asynccontextmanager
+    @tercet.lifespan
     async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, tercet.Client]]:
         async with tercet.connect() as db, db.spread("mail", ["singleton"], mail_tickets, db, send):
             yield {"db": db}

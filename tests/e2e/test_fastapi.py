@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import random
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
+import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -119,11 +121,66 @@ def disconnect_and_restart(directory: Path, servers: list[Server]) -> None:
         server.stop()
 
 
-@pytest.mark.costly
-def test_disconnects_and_restarts_leave_no_lock_and_no_second_leader(tmp_path: Path) -> None:
+def documented_application() -> str:
     guide = (ROOT / "docs" / "client.md").read_text()
     [application] = re.findall(r"```python\n(# service\.py\n.*?)```", guide, re.DOTALL)
+    return str(application)
+
+
+def fetch(port: int, path: str, method: str = "GET") -> str:
+    """Return the body of a successful response, or ""."""
+    url = urllib.request.Request(f"http://{HOST}:{port}{path}", method=method)
+    with suppress(OSError), urllib.request.urlopen(url, timeout=TIMEOUT) as response:
+        return str(response.read().decode())
+    return ""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("has_spread", [True, False])
+def test_workers_export_metrics_and_are_replaced_with_their_cluster(tmp_path: Path, has_spread: bool) -> None:
+    application = documented_application()
+    if not has_spread:  # then no block ends, and only calls raise ClusterMismatch
+        first_response = ':\n        await db.get("a")'
+        application, count = re.subn(r", db\.spread\(.*\):", first_response, application)
+        assert count == 1
     (tmp_path / "service.py").write_text(application)
+    log = tmp_path / "uvicorn.log"
+    [port] = free_ports(1)
+    processes: set[str] = set()
+
+    def has_scraped_both() -> bool:
+        processes.update(re.findall(r'tercet_spread_tasks\{.*process="(.+)"', fetch(port, "/metrics")))
+        return len(processes) == 2
+
+    def has_replaced_both() -> bool:
+        if not has_spread:
+            fetch(port, "/accounts/0/deposits", "POST")
+        return log.read_text().count("startup complete") == 4
+
+    with Cluster(tmp_path) as cluster:
+        command = [sys.executable, "-m", "uvicorn", "service:app", "--workers=2", f"--app-dir={tmp_path}"]
+        variables = environment() | {"ETCDCTL_ENDPOINTS": cluster.endpoints}
+        server = spawn([*command, f"--host={HOST}", f"--port={port}"], log, variables)
+        try:
+            wait_until("both workers have started", lambda: log.read_text().count("startup complete") == 2)
+            if has_spread:
+                wait_until("both workers have been scraped", has_scraped_both)
+            [member] = cluster.members
+            member.stop()
+            shutil.rmtree(member.data_dir)
+            member.arguments.append("--initial-cluster-token=other")
+            member.start()
+            wait_until(log.read_text, has_replaced_both)
+            assert log.read_text().count("this worker must stop") == 2
+            assert fetch(port, "/accounts/1/deposits", "POST") == "1"
+        finally:
+            server.terminate()
+            server.wait(TIMEOUT)
+
+
+@pytest.mark.costly
+def test_disconnects_and_restarts_leave_no_lock_and_no_second_leader(tmp_path: Path) -> None:
+    (tmp_path / "service.py").write_text(documented_application())
     (tmp_path / "events").touch()
     with Cluster(tmp_path, 3) as cluster, tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db:
         servers = [Server(tmp_path, cluster.endpoints) for _ in range(2)]

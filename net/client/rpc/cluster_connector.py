@@ -5,9 +5,11 @@ An endpoint of another cluster is treated like one that the client cannot connec
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from contextvars import ContextVar, copy_context
 from functools import partial
+from typing import Final
 
 import trio
 from google.protobuf.message import DecodeError
@@ -17,6 +19,7 @@ from tercet.core.incarnation import Incarnation
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto.cluster_health_pb2 import IncarnationResponse
+from tercet.net.common.task_events import ASYNCIO_CONTEXT
 from tercet.net.world import Connection, World
 
 from .channel import Call
@@ -32,6 +35,9 @@ from .identity import (
     cluster_id_of,
     identity_queries,
 )
+
+#: A client that is entered in this context passes each ``ClusterMismatch`` to these, on its Trio loop.
+MISMATCH_LISTENERS: Final = ContextVar[Sequence[Callable[[Exception], None]]]("mismatch_listeners")
 
 
 class ClusterConnector(Connector):
@@ -57,6 +63,13 @@ class ClusterConnector(Connector):
         self._identity = identity
         self._token = token
         self._on_restore = on_restore
+        self._mismatch_listeners: Sequence[Callable[[Exception], None]] = ()
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """See ``Connector``."""
+        super().start(nursery)
+        program_context = ASYNCIO_CONTEXT.get() or copy_context()
+        self._mismatch_listeners = tuple(program_context.get(MISMATCH_LISTENERS, ()))
 
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Connect to an endpoint, and check its server if needed. That may raise ``OtherCluster``."""
@@ -91,7 +104,10 @@ class ClusterConnector(Connector):
             url for url in urls if isinstance(self.endpoints.errors.get(url), OtherCluster)
         ]
         if 2 * len(urls_of_other_cluster) > len(urls):
-            raise ClusterMismatch(f"the cluster was restored or replaced: {self.endpoints.describe()}")
+            error = ClusterMismatch(f"the cluster was restored or replaced: {self.endpoints.describe()}")
+            for listener in self._mismatch_listeners:
+                listener(error)
+            raise error
 
     async def _check_server(self, channel: GrpcConnection, url: str) -> None:
         """Accept a new server, and move to its incarnation if needed, or raise ``OSError``."""
