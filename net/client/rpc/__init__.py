@@ -9,6 +9,7 @@ Each of these modules makes one kind of decision:
 - ``window``: how many calls the current connection carries, and whether its member is slow.
 - ``retry``: whether an error calls for a retry, another endpoint or a new token. It does no I/O.
 - ``hedge``: which overdue requests may also be sent to another member.
+- ``member_check``: when to leave a member although no call has timed out.
 - ``batcher``: which concurrent state machine calls share a request.
 - ``commands``: which session a command belongs to, so that the cluster applies it once.
 

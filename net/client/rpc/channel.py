@@ -181,6 +181,15 @@ class GrpcChannel(ABC):
     def cancel(self, call: Call) -> None:
         """Cancel a call."""
 
+    def check_member(self, seconds: float) -> None:  # noqa: B027
+        """Start a check of the member, and hedge it after ``seconds``; see ``member_check``.
+
+        This has no effect during another check, or on an embedded member.
+        """
+
+    def confirm_member(self) -> None:  # noqa: B027
+        """Postpone the next check, because the member has just served a linearizable request."""
+
     def probe_during(self, call: Call, path: str, message: bytes, metadata: Metadata) -> None:  # noqa: B027
         """Detect a silent server during this request; see ``KeepaliveParams.probe``.
 

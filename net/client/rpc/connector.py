@@ -163,6 +163,35 @@ class Connector:
         self._adopt(channel, dial)
         return True
 
+    async def replace(
+        self, connection: object, offset: int, test: Callable[[GrpcConnection], Awaitable[None]]
+    ) -> None:
+        """Open a further connection, and adopt it instead of ``connection`` once ``test`` has returned.
+
+        It is closed if ``test`` raises, or if the client already uses a third connection.
+
+        Args:
+            offset: The distance of its endpoint from the selected one, >= 1.
+
+        Raises:
+            OSError: The dial has failed, or the server has closed the new connection.
+        """
+        position = self.endpoints.position + offset
+        lap, index = divmod(position, len(self.endpoints))
+        url, authority = self.endpoints.all[index]
+        channel = await self._dial(url, authority, lap)
+        try:
+            await test(channel)
+            if not channel.usable:
+                raise ConnectionError("the connection has been closed")
+            if self.current in (None, connection):
+                self.rotate()
+                key = _DialKey(url, is_second=False)
+                self._adopt(channel, _Dial(key, authority, position, lap, trio.CancelScope(), trio.Event()))
+        finally:
+            if channel is not self.latest:
+                channel.close()
+
     # Endpoints from the member list.
 
     def use_endpoints_of(self, members: Sequence[Member]) -> None:

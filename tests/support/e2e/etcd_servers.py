@@ -23,9 +23,9 @@ def etcd_case(release: str, *more: Any) -> Any:
 SERVERS = ("tercet", *map(etcd_case, _PROGRAMS))
 
 
-def cluster_of(server: str, folder: Path) -> Cluster:
-    """Return a one-member cluster of "tercet" or of an etcd release, not yet started."""
-    cluster = Cluster(folder)
+def cluster_of(server: str, folder: Path, size: int = 1) -> Cluster:
+    """Return a cluster of "tercet" or of an etcd release, not yet started."""
+    cluster = Cluster(folder, size)
     if server == "tercet":
         return cluster
     require_marker(_PROGRAMS[server])

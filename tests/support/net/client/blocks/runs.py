@@ -245,7 +245,7 @@ class Run:
     def _block_tasks(self) -> list[str]:
         """Return the block's tasks. A connection's probes also serve the client's other calls."""
         names = [task.name for task in self.trial.tasks.copy()]
-        return [name for name in names if not name.endswith(("._probe", "._probe_commands"))]
+        return [name for name in names if "._probe" not in name and ".MemberCheck." not in name]
 
     def _new_threads(self) -> list[str]:
         threads = set(threading.enumerate()) - self._older_threads

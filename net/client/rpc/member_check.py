@@ -1,0 +1,217 @@
+"""Leave a member that does not serve its client, if no timeout of a call would show that.
+
+A watch has no timeout, and a caller's short deadline ends a call before its timeout. So the client *checks*
+its member with a linearizable read, which a frozen, cut off or lagging member cannot answer.
+
+A late check alone moves nothing: all members may be overloaded, or have no quorum, and each move costs the
+members new watches and reads. The client hedges the check on its other endpoints, and moves only if one of
+them has answered and its own member still has not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.proto.rpc_pb2 import RangeRequest
+from tercet.net.connections.backoff import Backoff
+from tercet.net.world import World
+
+from .channel import Call
+from .errors import NotProcessed
+from .retry import RETRY_SECONDS_MAX, wants_token
+
+if TYPE_CHECKING:
+    from .connector import Connector
+
+#: The share of the client's timeout between two checks, while a watch or a long poll is open.
+INTERVAL_FRACTION: Final = 0.5
+#: The share after which a check is hedged. The client moves half as much later, so within its timeout.
+PATIENCE_FRACTION: Final = 0.2
+#: The shortest lead of another member. After an election, all members answer at almost the same time.
+_LEAD_SECONDS_MIN: Final = 0.25  # Fixed: a shorter timeout lowers it.
+#: The read has no token, and needs no permission: Tercet and etcd reject it only after they have caught up
+#: with the leader. ``MemberList`` would not do, because it is never linearizable in etcd 3.4.
+_KEY: Final = b"tercet/member-check"
+RANGE: Final = "/etcdserverpb.KV/Range"
+
+
+class Checked(Protocol):
+    """The part of ``GrpcConnection`` that a check uses."""
+
+    def start_check(self, request: bytes) -> Call: ...
+    def silent_seconds(self) -> float: ...
+    def move_retryable_calls(self) -> None: ...
+
+
+class MemberCheck:
+    """Checks the member of one connection. At most one check runs at a time.
+
+    Args:
+        start_soon: Starts a task that ends with the connection.
+    """
+
+    def __init__(self, connector: Connector, connection: Checked, start_soon: Callable[..., None]) -> None:
+        self._connection = connection
+        self._connector = connector
+        self._start_soon = start_soon
+        self._clock = connector.world.clock
+        self._timeout = connector.settings.request_timeout
+        self.waiting_calls: dict[Call, None] = {}  # the open watches and long polls, oldest first
+        self._due_at = inf  # of the next check, on the monotonic clock
+        self._patience = self._timeout * PATIENCE_FRACTION  # of the next check, in seconds
+        self._pause = trio.CancelScope()  # until then
+        self._is_running = False
+        self._started_at = -inf  # of the latest check
+        self._ended_at = -inf
+        self._latency = 0.0  # of its answer, in seconds; 0 if it had none
+        self._hedged_count = 0
+
+    def on_waiting(self, call: Call) -> None:
+        """Schedule a check for a new watch or long poll.
+
+        It also runs if the call ends earlier, because a caller with a short deadline reopens its watch.
+        """
+        self.waiting_calls[call] = None
+        self._schedule(self._clock.monotonic() + self._timeout * INTERVAL_FRACTION)
+
+    def on_abandoned(self) -> None:
+        """Schedule a check, because a call has ended without a response. A flood of them shares one."""
+        self._schedule(max(self._clock.monotonic(), self._ended_at + self._timeout * PATIENCE_FRACTION))
+
+    def check_now(self, patience: float) -> None:
+        """See ``GrpcChannel.check_member``."""
+        self._patience = min(self._patience, patience)
+        self._schedule(self._clock.monotonic())
+
+    def postpone(self) -> None:
+        """See ``GrpcChannel.confirm_member``."""
+        if self._due_at < inf:
+            self._due_at = self._clock.monotonic() + self._timeout * INTERVAL_FRACTION
+
+    def _schedule(self, due_at: float) -> None:
+        if due_at >= self._due_at:
+            return
+        self._due_at = due_at
+        self._pause.cancel()
+        if not self._is_running:
+            self._is_running = True
+            self._start_soon(self._run_checks)
+
+    async def _run_checks(self) -> None:
+        clock = self._clock
+        while self._due_at < inf:
+            due_at = self._due_at
+            with trio.CancelScope() as self._pause:
+                await clock.sleep(max(0.0, due_at - clock.monotonic()))
+            if self._due_at != due_at:
+                continue
+            await self._check()
+            # This discards the requests that have arrived during the check.
+            self._patience = self._timeout * PATIENCE_FRACTION
+            self._due_at = inf
+            if self.waiting_calls:
+                self._due_at = self._ended_at - self._latency + self._timeout * INTERVAL_FRACTION
+        self._is_running = False
+
+    async def _check(self) -> None:
+        """Wait until the member has answered, the client has left it, or no member has answered for long."""
+        self._started_at = self._clock.monotonic()
+        patience = self._patience
+        if self._started_at < self._ended_at + self._timeout:
+            # In a lasting overload, further connections would only add to the load.
+            patience = max(patience, min(2 * self._latency, self._timeout))
+        self._latency = 0.0
+        with self._clock.timeout(patience + 2 * self._timeout):
+            async with trio.open_nursery() as race:
+                race.start_soon(self._hedge, patience, race)
+                await self._try_own_member(race)
+        self._ended_at = self._clock.monotonic()
+
+    async def _try_own_member(self, race: trio.Nursery) -> None:
+        """End ``race`` once the connection's member has answered a read."""
+        with suppress(NotProcessed):  # a connection at its stream limit cannot be checked
+            await wait_until_served(self._connector.world, self._connection)
+            self._latency = self._clock.monotonic() - self._started_at
+        race.cancel_scope.cancel()
+
+    async def _hedge(self, patience: float, race: trio.Nursery) -> None:
+        """After ``patience`` seconds, add one endpoint after another to ``race``.
+
+        The last one is the member's own, which may be a load balancer or a name with several addresses.
+        """
+        await self._clock.sleep(patience)
+        try:
+            echo = self._connection.start_check(_request(serializable=True))
+        except NotProcessed:
+            return
+        lead = max(patience / 2, min(_LEAD_SECONDS_MIN, self._timeout * PATIENCE_FRACTION / 2))
+        count = len(self._connector.endpoints)
+        skipped = self._hedged_count * count  # whole laps, so that each check dials other addresses
+        self._hedged_count += 1
+        try:
+            for offset in range(skipped + 1, skipped + count + 1):
+                race.start_soon(self._try_endpoint, offset, lead, echo, race)
+                await self._clock.sleep(1.5 * lead)  # a healthy member wins before the next dial
+            await trio.sleep_forever()
+        finally:
+            echo.cancel()
+
+    async def _try_endpoint(self, offset: int, lead: float, echo: Call, race: trio.Nursery) -> None:
+        """Move the client to an endpoint, and end ``race``, once that is ``lead`` seconds ahead.
+
+        ``echo`` is a read that the client's own member can answer without its peers.
+        """
+
+        async def wait_until_ahead(other: Checked) -> None:
+            await wait_until_served(self._connector.world, other)
+            # After an outage, the first read may wait for a message that was lost, although its member works.
+            race.start_soon(self._try_own_member, race)
+            await self._clock.sleep(lead)
+            # On a narrow link, the answer waits behind a large response, which a move would only restart.
+            while not echo.ended and self._connection.silent_seconds() < 2 * lead:
+                await self._clock.sleep(lead)
+            await trio.lowlevel.checkpoint_if_cancelled()  # two endpoints may be ahead at the same time
+
+        while True:
+            with suppress(OSError, NotProcessed):
+                await self._connector.replace(self._connection, offset, wait_until_ahead)
+                break
+            await self._clock.sleep(2 * lead)
+        self._connection.move_retryable_calls()
+        race.cancel_scope.cancel()
+
+
+async def wait_until_served(world: World, connection: Checked) -> None:
+    """Repeat the read until its member answers it. Raise ``NotProcessed`` if it cannot be sent."""
+    backoff = Backoff(world, maximum=RETRY_SECONDS_MAX)
+    while True:
+        call = connection.start_check(_request(serializable=False))
+        try:
+            while await call.receive() is not None:
+                pass
+            return
+        except NotProcessed:
+            raise
+        except TercetError as error:
+            if _is_access_error(error):
+                return
+        finally:
+            call.cancel()
+        await backoff.sleep()
+
+
+def _request(*, serializable: bool) -> bytes:
+    return RangeRequest(key=_KEY, count_only=True, serializable=serializable).SerializeToString()
+
+
+def _is_access_error(error: TercetError) -> bool:
+    if not isinstance(error, RpcError):
+        return False
+    return error.code in (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED) or wants_token(error.message)
