@@ -24,6 +24,7 @@ _SEARCHES: Final = {
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
     "spread": ("bench.spread:main", "Measure the CPU time in which a spread block settles."),
     "spread-rows": ("bench.spread_rows:main", "Measure db.spread over a large table, on real nodes."),
+    "mirrors": ("bench.mirrors:main", "Measure db.mirror on real members, also in an overload."),
     "secret-cost": ("bench.secret_cost:main", "Compare the CPU time with and without a secret."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),

@@ -15,7 +15,7 @@ from tercet.net.statemachine.evolution.conversion import split_stamp
 from tercet.net.statemachine.evolution.readers import TableFormat, reader_codec
 from tercet.net.statemachine.evolution.schema import Mismatch
 from tercet.net.statemachine.rows.table import ItemCodec, OrderedItems
-from tercet.net.statemachine.values.codec import encode
+from tercet.net.statemachine.values.codec import check_round_trip
 
 from .config import MirrorConfig
 
@@ -170,4 +170,8 @@ def _has_changed(old: TableState[K, V], new: TableState[K, V], row_key: bytes) -
         new_value = new._codec.decode_value(row_key, new_row)
     except TypeError:
         return bool(old_row != new_row)
-    return encode(old_value) != encode(new_value)
+    try:
+        check_round_trip(old_value, new_value, "the item")  # unlike ``==``, this compares all attributes
+    except TypeError:
+        return True
+    return False

@@ -23,10 +23,12 @@ from tercet import UNFENCED
 from tercet.net.client.pages import Pages
 
 from tests.support.net.client.blocks.member import Ticked, Ticker
+from tests.support.net.client.mirror import Flags
 from tests.support.net.statemachine.jobs import Queue
 
 #: Takes the result of ``open_objects``.
 Row = Callable[[Any], Any]
+MACHINES = [Ticker, Queue, Flags]
 PEER = "http://10.9.9.9:2380"
 
 
@@ -68,6 +70,7 @@ CALLS: dict[str, Row] = {
     "Client.save_snapshot": lambda env: env.db.save_snapshot("backup.db"),
     "Election.leader": lambda env: env.db.election("primary").leader(),
     "LeaderHandle.proclaim": lambda env: env.leader.proclaim("busy"),
+    "Mirror.latest": lambda env: env.mirror.latest(),
     "NamedSubscription.acknowledge": lambda env: env.named.acknowledge(1),
     "Queue.put": lambda env: env.db.queue("jobs").put("", held=UNFENCED),
     "Queue.size": lambda env: env.db.queue("jobs").size(),
@@ -97,6 +100,7 @@ BLOCKS: dict[str, Row] = {
     "Client.barrier": lambda env: env.db.barrier("x", 1),
     "Client.spread": lambda env: env.db.spread("x", ["a"], append, env.effects),
     "Client.work": lambda env: env.db.work(Queue.jobs, append, env.effects, slots=1),
+    "Client.mirror": lambda env: env.db.mirror(Flags.users),
     "Client.watch block": lambda env: env.db.watch("key"),
     "Client.subscribe block": lambda env: env.db.subscribe(Ticker, Ticked, since=0),
     "Client.subscribe named block": lambda env: env.db.subscribe(Ticker, Ticked, name="x"),
@@ -116,6 +120,7 @@ ITERATORS: dict[str, tuple[Row, int]] = {
     "Client.subscribe named": (lambda env: env.named, 1),
     "Client.leadership": (lambda env: env.db.leadership(), 1),
     "Election.leaders": (lambda env: env.db.election("primary").leaders(), 1),
+    "Mirror.changes": (lambda env: env.mirror.changes(), 1),
     "Registry.changes": (lambda env: env.db.registry("web").changes(), 1),
     "Spread.changes": (lambda env: env.spread.changes(), 1),
 }
@@ -163,6 +168,7 @@ async def open_objects(world: tercet.SimulatedWorld, db: tercet.Client) -> Async
         db.election("primary").campaign("me", ttl=60) as env.leader,
         db.subscribe(Ticker, Ticked, name="reader", ttl=60) as env.named,
         db.spread("work", [], append, env.effects, ttl=60) as env.spread,
+        db.mirror(Flags.users) as env.mirror,
     ):
         await anext(env.named)
         await trio.sleep(0.1)
@@ -224,11 +230,11 @@ def test_call_is_a_checkpoint_and_has_no_effect_if_cancelled(row: str, client: s
     async def test(world: tercet.SimulatedWorld) -> None:
         scope: Any = tercet.connect()
         if client == "embedded":
-            scope = tercet.member("own", data_dir="own", machines=[Ticker, Queue])
+            scope = tercet.member("own", data_dir="own", machines=MACHINES)
         async with scope as db, open_objects(world, db) as env:
             await check_row(env, row)
 
-    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker, Queue]).run(test)
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=MACHINES).run(test)
 
 
 async def enter_briefly(block: Any) -> None:
@@ -246,6 +252,7 @@ CHANGES: dict[str, Row | None] = {
     "Client.subscribe named": lambda env: env.db.call(Ticker.tick, held=UNFENCED),
     "Client.leadership": None,
     "Election.leaders": lambda env: env.leader.proclaim("busy"),
+    "Mirror.changes": lambda env: env.db.call(Flags.put, "a", 0, 1, held=UNFENCED),
     "Registry.changes": lambda env: enter_briefly(env.db.registry("web").register("a")),
     "Spread.changes": lambda env: enter_briefly(env.db.spread("work", [], append, env.effects)),
 }
@@ -278,8 +285,8 @@ def test_concurrent_steps_get_each_item_once(row: str) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         scope: Any = tercet.connect(timeout=1)  # a step must be able to wait for longer than that
         if row == "Client.leadership":
-            scope = tercet.member("own", data_dir="own", machines=[Ticker, Queue])
+            scope = tercet.member("own", data_dir="own", machines=MACHINES)
         async with scope as db, open_objects(world, db) as env:
             await check_concurrent_steps(env, row)
 
-    tercet.SimulatedWorld(1, members=1, clients=1, machines=[Ticker, Queue]).run(test)
+    tercet.SimulatedWorld(1, members=1, clients=1, machines=MACHINES).run(test)

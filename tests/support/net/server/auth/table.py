@@ -463,6 +463,7 @@ _OPEN = _SHOP | {"name": "first", "action": "OPEN"} | _held(b"k/a")
 _OPENED: list[Step] = [("Machines/Subscription", _OPEN)]
 _STOCK = _SHOP | {"field": "stock"}
 _CURSOR = read("Machines/TableKeys", _STOCK, lambda response: response.cursor)
+_ROWS = {"with_values": True, "start": b"\0", "stop": b"\xff", "max_bytes": 1000}
 STATE = [
     Row("Machines/List", {}, USERS, SECRET, only_to=NOBODY),
     Row("Machines/Events", _SHOP, READS_PART, SECRET),
@@ -480,6 +481,9 @@ STATE = [
     Row("Machines/TableKeys", _STOCK | _VAULT, ROOT, SECRET),
     Row("Machines/TableKeys", _SHOP | {"field": "new", "formerly": "stock"}, READS_WHOLE, SECRET),
     Row("Machines/TableKeys", _STOCK | {"cursor": _CURSOR, "wait_ms": 1}, READS_WHOLE),
+    Row("Machines/TableKeys", _STOCK | _ROWS, READS_WHOLE, SECRET),
+    Row("Machines/TableKeys", _STOCK | _ROWS | {"wait_ms": 1}, READS_WHOLE, SECRET),
+    Row("Machines/TableKeys", _STOCK | _ROWS | _VAULT | {"wait_ms": 1}, ROOT, SECRET),
 ]  # fmt: skip
 _TIMER = _SHOP | {"names": ["secret"]}
 OPERATIONS = [
