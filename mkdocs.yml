@@ -78,6 +78,7 @@ nav:
       - Run background jobs: jobs.md
       - Control when jobs run: job-controls.md
       - Spread work: spread.md
+      - Keep a local copy of a table: mirrors.md
       - Retries, errors and events: state-machine-features.md
       - Recipes for a service: state-machine-recipes.md
       - Inspection, maintenance, metrics and backups: state-machine-operations.md

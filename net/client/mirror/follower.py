@@ -65,6 +65,7 @@ class Follower:
         self._error: TercetError | None = None  # of the last confirmation
         self._load_count = 0
         self._is_catching_up = False  # the last response had no room for all rows
+        self._must_pause = False  # the last response has started an incomplete load again
         self._reload_backoff = Backoff(client.world, maximum=_RELOAD_PAUSE_SECONDS_MAX)
         self._furthest_key = b""  # that any listing has reached since the last published state
         self._progressed_at = -inf  # when that key last grew
@@ -171,12 +172,13 @@ class Follower:
         if connection is not None and connection is self._client.current_connection:
             connection.confirm_member()
         is_fast = self.clock.monotonic() - sent_at < self._client.request_timeout / 8
-        is_restart = response.is_first_page and self._is_catching_up
+        # The changes during a pause may leave a gap too. That is no reason for another pause.
+        self._must_pause = response.is_first_page and self._is_catching_up and not self._must_pause
         await self._apply(response)
         if self._draft.is_exact:
             self._confirmed = number
             self._publish(confirmed_at=sent_at)
-        elif is_restart:
+        elif self._must_pause:
             # The table changes faster than its rows arrive, or the client keeps moving. More would not help.
             await self._reload_backoff.sleep()
         elif is_fast:

@@ -109,21 +109,38 @@ async def test_load_may_outlast_the_timeout_on_a_narrow_link(world):
 @pytest.mark.costly
 def test_mirror_that_cannot_keep_up_reloads_less_and_less(monkeypatch):
     monkeypatch.setattr(machine_table_keys, "PAGE_KEYS", 1)
-    read = machine_table_keys._Feed.read
-
-    def lose_the_cursor(feed, request):
-        request.ClearField("cursor")
-        return read(feed, request)
 
     async def test(env, db):
         async with db.mirror(Flags.users) as users:
             with monkeypatch.context() as patches:
-                patches.setattr(machine_table_keys._Feed, "read", lose_the_cursor)
+                patches.setattr(machine_table_keys._Feed, "_changes_after", lambda *_: None)
                 with pytest.raises(tercet.Unavailable, match="rows are still arriving"), trio.fail_after(6):
                     await users.latest()
                 await trio.sleep(55)
-            assert await metric(db, "reloads_total") < 20
+            assert await metric(db, "reloads_total") < 40
             await until(lambda: not error_of(users.current), 11)
+
+    run(test)
+
+
+@pytest.mark.costly
+def test_changes_during_the_pause_before_a_reload_cause_no_further_pause(monkeypatch):
+    monkeypatch.setattr(machine_table_keys, "PAGE_KEYS", 1)
+    monkeypatch.setattr(machine_table_keys, "CHANGES_MAX", 4)
+
+    async def write(db, seconds):
+        """Write at a rate that the mirror can follow, but not across a pause."""
+        for number in range(5 * seconds):
+            await db.call(Flags.put, "a", 0, 1, f"user {number}")
+            await trio.sleep(0.2)
+
+    async def test(env, db):
+        async with db.mirror(Flags.users, max_age=1) as users:
+            with monkeypatch.context() as patches:
+                patches.setattr(machine_table_keys._Feed, "_changes_after", lambda *_: None)
+                await write(db, seconds=20)
+            await write(db, seconds=11)
+            assert users.age < 1
 
     run(test)
 
