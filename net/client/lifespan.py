@@ -43,6 +43,7 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
     @asynccontextmanager
     @wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[State]:
+        """Enter the function's blocks, and stop the worker if one of them ends the lifespan."""
         worker = _Worker()
         listeners = [worker.stop]
         MISMATCH_LISTENERS.set(listeners)
