@@ -30,6 +30,7 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.backend import DEFRAGMENT_STEP_NS
 
+from ..workloads.features.machines.mirrors import MirrorBounds
 from ..workloads.framework_progress import PAUSE_SECONDS, SETUP_SECONDS, FrameworkBounds
 from ..workloads.progress import PROBE_BYTES, Bounds, BulkLoad
 
@@ -70,6 +71,12 @@ _EARLY_DEFRAGMENTATION: Final[Mapping[str, int]] = MappingProxyType({
     "defrag.delay_ms": 200,
     "defrag.bytes_min": 20_000,
 })  # fmt: skip
+#: A mirror of ``Shelves`` loads two pages, and the changes since the first may need two more responses.
+_SMALL_PAGES: Final[Mapping[str, int]] = MappingProxyType({
+    "table_keys.changes_max": 8,
+    "table_keys.page_keys": 8,
+})  # fmt: skip
+_LOAD_RESPONSES: Final = 4
 #: About 65 kB/s. One put fills the backlog, so a member holds back writes until its next backend commit.
 _STEADY_LOAD: Final = BulkLoad(writers=1, value_bytes=20_000, pause_seconds=0.3)
 
@@ -83,6 +90,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
         seconds: When they end: late enough for several rounds, and for one that exceeds its bound.
         faulty: The members that may serve no client.
         framework: The bounds of the application; None if the run has none.
+        mirrors: The bounds of the workload ``mirrors``; None if the run lacks it.
         load: The bulk writer, or None.
         knobs: Override those of the plan.
         options: ``MemberConfig`` fields for all members.
@@ -96,6 +104,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 8.0
     faulty: tuple[str, ...] = ()
     framework: FrameworkBounds | None = None
+    mirrors: MirrorBounds | None = None
     load: BulkLoad | None = None
     knobs: Mapping[str, int] = {}
     options: Mapping[str, Any] = {}
@@ -385,6 +394,25 @@ def _with_framework(conditions: Conditions) -> Conditions:
             ttl=ttl,
             call_seconds=max(_CALL_SECONDS, bounds.write_seconds),
             faulty=conditions.faulty,
+        ),
+    )
+
+
+def with_mirrors(conditions: Conditions) -> Conditions:
+    """Add the bounds of the workload ``mirrors``, and extend the run until a mirror can exceed them."""
+    bounds = conditions.bounds
+    max_age = 2 * bounds.read_seconds  # the age reaches the time of two confirmations
+    call_seconds = 2 * max_age
+    # While it loads, a mirror leaves a member only at the client's timeout.
+    search_seconds = bounds.failover_seconds + len(conditions.faulty) * call_seconds
+    gap_seconds = search_seconds + _LOAD_RESPONSES * bounds.read_seconds
+    last_change_seconds = max(conditions.start_seconds, conditions.faults[-1].at / 1000)
+    return replace(
+        conditions,
+        seconds=ceil(max(conditions.seconds, last_change_seconds + max_age + gap_seconds + 1)),
+        knobs={**conditions.knobs, **_SMALL_PAGES},
+        mirrors=MirrorBounds(
+            gap_seconds=gap_seconds, max_age=max_age, call_seconds=call_seconds, faulty=conditions.faulty
         ),
     )
 

@@ -51,6 +51,7 @@ from ..checkers.verdict import Limits, Outcomes, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..workloads.accepted_errors import find_unjustified_no_space
+from ..workloads.features.machines.mirrors import MIRRORS, lasting_mirrors
 from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
 from ..workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS, with_full_throughput
 from ..workloads.framework_progress import framework_workload
@@ -71,7 +72,7 @@ from ..workloads.registry import (
 from ..workloads.user import UserWorkload
 from .explanations import explain_verdict
 from .failure_timeline import FailureTimeline
-from .lasting import Conditions, conditions_of
+from .lasting import Conditions, conditions_of, with_mirrors
 
 if TYPE_CHECKING:
     from tercet.sim.story.recorder import ClusterRecorder
@@ -156,7 +157,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     @property
     def conditions(self) -> Conditions | None:
         """Internal: the lasting fault with its bounds, or None. Raises like ``conditions_of``."""
-        return conditions_of(self.lasting, self.seed, self.nodes) if self.lasting else None
+        if not self.lasting:
+            return None
+        conditions = conditions_of(self.lasting, self.seed, self.nodes)
+        return with_mirrors(conditions) if MIRRORS in self.workloads else conditions
 
     @property
     def faults(self) -> Schedule:
@@ -498,6 +502,8 @@ def workload_for(plan: Plan) -> Clients:
         fault_starts = [fault.at / 1000 for fault in plan.schedule]
         bounded_seconds = min(plan.seconds, conditions.seconds, *fault_starts)
         period = (conditions.start_seconds, bounded_seconds)
+        if conditions.mirrors is not None:
+            features[plan.features.index(MIRRORS)] = lasting_mirrors(conditions.mirrors, *period)
         features.append(progress_workload(conditions.bounds, conditions.load, *period))
         if conditions.framework is not None:
             features.append(framework_workload(conditions.framework, *period))

@@ -43,7 +43,7 @@ from ..workloads.user import user_faults
 from .choices import Choices, CoveringChoices, block_start
 from .constraints import Constraints
 from .event_faults import EVENTS, faults_at, lost_response
-from .lasting import LASTING_FAULTS, LASTING_WORKLOADS, MEMBERS_MIN, conditions_of
+from .lasting import LASTING_FAULTS, LASTING_WORKLOADS, MEMBERS_MIN
 from .plan import FOUNDING_FAULTS, Plan, without_impossible_faults
 from .scenarios import (
     FAILPOINT_FAULTS,
@@ -391,7 +391,8 @@ def _own_scenario_phase(draft: _Draft) -> _Phase:
 def _lasting_phase(draft: _Draft) -> _Phase:
     """Only a lasting fault. The plan has its name, so that shrinking cannot separate it from its bounds."""
     draft.update(lasting=draft.pick("lasting"))
-    conditions = conditions_of(draft.plan.lasting, draft.plan.seed, draft.plan.nodes)
+    conditions = draft.plan.conditions
+    assert conditions is not None
     return _Phase((), round(conditions.seconds * 1000))
 
 

@@ -20,6 +20,7 @@ from . import (
     lease_auth,
     liveness,
     locks,
+    mirrors,
     raft_logs,
     raft_members,
     raft_reads,
@@ -45,7 +46,7 @@ MUTATIONS: dict[str, Mutation] = {
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
         deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread, jobs,
-        repair,
+        repair, mirrors,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -167,6 +167,7 @@ class FaultyProxy:
         self.requests: list[bytearray] = []  # the body of each call so far, forwarded or not
         self._report_fault = report_fault  # receives a description of each fault
         self._delays_watches = False  # see ``delaying_watches``
+        self._delays_responses = False  # see ``delaying_responses``
         self._outage: trio.Event | None = None  # set at the end of ``offline``; None: online
         self._net = world.net  # reaches the members
         self._nursery = nursery  # runs the links
@@ -227,6 +228,18 @@ class FaultyProxy:
             self._delays_watches = False
             for link in self._links_to(_ALL_ENDPOINTS):
                 link.resume()
+
+    @contextmanager
+    def delaying_responses(self) -> Iterator[None]:
+        """Delay all data from the members until the body ends. Requests still reach them."""
+        self._report_fault("delays all responses")
+        self._delays_responses = True
+        try:
+            yield
+        finally:
+            self._delays_responses = False
+            for link in self._links_to(_ALL_ENDPOINTS):
+                link.wake_client()
 
     @property
     def is_idle(self) -> bool:
@@ -396,6 +409,10 @@ class _Link(ReceiveLoop):
         if delayed:
             self._forward_requests(delayed)
 
+    def wake_client(self) -> None:
+        """Let the client receive the delayed responses."""
+        self._readable.set()
+
     def end_streams(self) -> None:
         """See ``FaultyProxy.end_streams``."""
         for stream in list(self._open_methods):
@@ -418,7 +435,7 @@ class _Link(ReceiveLoop):
 
     async def receive(self, max_bytes: int) -> bytes:
         """As in ``Connection``."""
-        while not (self._to_client or self._has_ended):
+        while not self._has_ended and (not self._to_client or self._proxy._delays_responses):
             self._readable = trio.Event()
             await self._readable.wait()
         if self._is_closed:

@@ -12,6 +12,8 @@ It gives up durability, which the checkers require: >
 It needs a real process: >
   --memory-mlock
 
+It signals a real process: lifespan
+
 It sends no request: Client.metrics
 
 It writes with the os module, which a campaign does not simulate: >
@@ -56,7 +58,7 @@ Not exercised yet: >
   /etcdserverpb.Maintenance/Hash /grpc.health.v1.Health/Check /grpc.health.v1.Health/List
   /grpc.health.v1.Health/Watch /grpc.reflection.v1.ServerReflection/ServerReflectionInfo
   /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo /tercetpb.Traffic/Top QueueItem.check
-  connect_sync
+  connect_sync SyncClient.mirror
 
 It only raises TypeError: >
   Attempt.conditions Attempt.is_held SyncClient.spread SyncClient.work

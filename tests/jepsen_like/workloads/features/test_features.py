@@ -321,6 +321,7 @@ def test_every_feature_has_a_planted_bug() -> None:
     elsewhere = ["revoked-reads"]  # it needs faults of its own: see test_deferred_work.py
     elsewhere.append("client-bridges")  # see test_client_bridges.py
     elsewhere += ["spread", "spread-table"]  # see test_spread_bugs.py
+    elsewhere += ["mirrors"]  # see test_mirror_bugs.py
     elsewhere += ["jobs"]  # see test_job_bugs.py
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
