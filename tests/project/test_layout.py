@@ -38,6 +38,7 @@ NOT_DRIVERS = {
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",
     "net/client/fencing.py",  # it needs the real process ID to detect a fork
+    "net/client/lifespan.py",  # it stops the program's own process
     "net/real/client_world.py",
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",

@@ -10,10 +10,10 @@ them has answered and its own member still has not.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -24,11 +24,9 @@ from tercet.net.connections.backoff import Backoff
 from tercet.net.world import World
 
 from .channel import Call
+from .endpoints import Endpoints
 from .errors import NotProcessed
 from .retry import RETRY_SECONDS_MAX, wants_token
-
-if TYPE_CHECKING:
-    from .connector import Connector
 
 #: The share of the client's timeout between two checks, while a watch or a long poll is open.
 INTERVAL_FRACTION: Final = 0.5
@@ -50,19 +48,33 @@ class Checked(Protocol):
     def move_retryable_calls(self) -> None: ...
 
 
+class Dialing(Protocol):
+    """The part of ``Connector`` that a check uses."""
+
+    world: World
+    endpoints: Endpoints
+
+    async def replace(
+        self, connection: Checked, offset: int, test: Callable[[Checked], Awaitable[None]]
+    ) -> None: ...
+
+
 class MemberCheck:
     """Checks the member of one connection. At most one check runs at a time.
 
     Args:
+        timeout: The client's timeout in seconds.
         start_soon: Starts a task that ends with the connection.
     """
 
-    def __init__(self, connector: Connector, connection: Checked, start_soon: Callable[..., None]) -> None:
+    def __init__(
+        self, connector: Dialing, timeout: float, connection: Checked, start_soon: Callable[..., None]
+    ) -> None:
         self._connection = connection
         self._connector = connector
         self._start_soon = start_soon
         self._clock = connector.world.clock
-        self._timeout = connector.settings.request_timeout
+        self._timeout = timeout
         self.waiting_calls: dict[Call, None] = {}  # the open watches and long polls, oldest first
         self._due_at = inf  # of the next check, on the monotonic clock
         self._patience = self._timeout * PATIENCE_FRACTION  # of the next check, in seconds
