@@ -25,7 +25,7 @@ EXAMPLES = ROOT / "examples"
 PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
 BOOKING = EXAMPLES / "booking.md"
 #: Each starts its own cluster, and its commands share one shell.
-GUIDES = [BOOKING, EXAMPLES / "monitor.md"]
+GUIDES = [BOOKING, EXAMPLES / "monitor.md", EXAMPLES / "flags.md"]
 
 
 @pytest.fixture(scope="module")
@@ -102,6 +102,20 @@ def test_default_search_finds_a_probe_that_writes_without_held(faults: str, tmp_
     shutil.copy(EXAMPLES / "monitor.py", tmp_path)
     plan = re.findall(r"--tercet-replay '(.*?)'", report)[-1]
     assert "1 passed" in run_pytest(tmp_path, "-k", "in_order", "--tercet-replay", plan)
+
+
+def test_flags_have_fewer_than_150_lines() -> None:
+    assert len((EXAMPLES / "flags.py").read_text().splitlines()) < 150
+
+
+def test_simulated_test_of_the_flags_fails_without_the_age_limit(tmp_path: Path) -> None:
+    source = (EXAMPLES / "flags.py").read_text()
+    assert source.count("max_age=MAX_AGE") == 1
+    (tmp_path / "flags.py").write_text(source.replace("max_age=MAX_AGE", 'max_age=float("inf")'))
+    shutil.copy(EXAMPLES / "test_flags.py", tmp_path)
+    (tmp_path / "conftest.py").write_text(WITHOUT_SHRINKING)
+    report = run_pytest(tmp_path, "-k", "cut_off")
+    assert "AssertionError: an outdated flag" in report, report
 
 
 def test_booking_guide_quotes_the_code_of_the_example() -> None:
