@@ -1,11 +1,11 @@
 """Leave a member that does not serve its client, if no timeout of a call would show that.
 
 A watch has no timeout, and a caller's short deadline ends a call before its timeout. So the client *checks*
-its member with a linearizable read, which a frozen, cut off or lagging member cannot answer.
+its member with a linearizable read, which a frozen, cut off or lagging member cannot serve.
 
 A late check alone moves nothing: all members may be overloaded, or have no quorum, and each move costs the
 members new watches and reads. The client hedges the check on its other endpoints, and moves only if one of
-them has answered and its own member still has not.
+them has responded and its own member still has not.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from .retry import RETRY_SECONDS_MAX, wants_token
 #: The share of the client's timeout between two checks, while a watch or a long poll is open.
 INTERVAL_FRACTION: Final = 0.5
 #: The share after which a check is hedged. The client moves half as much later, so within its timeout.
-PATIENCE_FRACTION: Final = 0.2
-#: The shortest lead of another member. After an election, all members answer at almost the same time.
+HEDGE_FRACTION: Final = 0.2
+#: The shortest lead of another member. After an election, all members respond at almost the same time.
 _LEAD_SECONDS_MIN: Final = 0.25  # Fixed: a shorter timeout lowers it.
 #: The read has no token, and needs no permission: Tercet and etcd reject it only after they have caught up
 #: with the leader. ``MemberList`` would not do, because it is never linearizable in etcd 3.4.
@@ -77,12 +77,12 @@ class MemberCheck:
         self._timeout = timeout
         self.waiting_calls: dict[Call, None] = {}  # the open watches and long polls, oldest first
         self._due_at = inf  # of the next check, on the monotonic clock
-        self._patience = self._timeout * PATIENCE_FRACTION  # of the next check, in seconds
+        self._hedge_after = self._timeout * HEDGE_FRACTION  # of the next check, in seconds
         self._pause = trio.CancelScope()  # until then
         self._is_running = False
         self._started_at = -inf  # of the latest check
         self._ended_at = -inf
-        self._latency = 0.0  # of its answer, in seconds; 0 if it had none
+        self._latency = 0.0  # of its response, in seconds; 0 if it had none
         self._hedged_count = 0
 
     def on_waiting(self, call: Call) -> None:
@@ -95,11 +95,11 @@ class MemberCheck:
 
     def on_abandoned(self) -> None:
         """Schedule a check, because a call has ended without a response. A flood of them shares one."""
-        self._schedule(max(self._clock.monotonic(), self._ended_at + self._timeout * PATIENCE_FRACTION))
+        self._schedule(max(self._clock.monotonic(), self._ended_at + self._timeout * HEDGE_FRACTION))
 
-    def check_now(self, patience: float) -> None:
+    def check_now(self, hedge_after: float) -> None:
         """See ``GrpcChannel.check_member``."""
-        self._patience = min(self._patience, patience)
+        self._hedge_after = min(self._hedge_after, hedge_after)
         self._schedule(self._clock.monotonic())
 
     def postpone(self) -> None:
@@ -126,44 +126,44 @@ class MemberCheck:
                 continue
             await self._check()
             # This discards the requests that have arrived during the check.
-            self._patience = self._timeout * PATIENCE_FRACTION
+            self._hedge_after = self._timeout * HEDGE_FRACTION
             self._due_at = inf
             if self.waiting_calls:
                 self._due_at = self._ended_at - self._latency + self._timeout * INTERVAL_FRACTION
         self._is_running = False
 
     async def _check(self) -> None:
-        """Wait until the member has answered, the client has left it, or no member has answered for long."""
+        """Wait until the member has responded, the client has left it, or the check has timed out."""
         self._started_at = self._clock.monotonic()
-        patience = self._patience
+        hedge_after = self._hedge_after
         if self._started_at < self._ended_at + self._timeout:
             # In a lasting overload, further connections would only add to the load.
-            patience = max(patience, min(2 * self._latency, self._timeout))
+            hedge_after = max(hedge_after, min(2 * self._latency, self._timeout))
         self._latency = 0.0
-        with self._clock.timeout(patience + 2 * self._timeout):
+        with self._clock.timeout(hedge_after + 2 * self._timeout):
             async with trio.open_nursery() as race:
-                race.start_soon(self._hedge, patience, race)
+                race.start_soon(self._hedge, hedge_after, race)
                 await self._try_own_member(race)
         self._ended_at = self._clock.monotonic()
 
     async def _try_own_member(self, race: trio.Nursery) -> None:
-        """End ``race`` once the connection's member has answered a read."""
+        """End ``race`` once the connection's member has served a read."""
         with suppress(NotProcessed):  # a connection at its stream limit cannot be checked
             await wait_until_served(self._connector.world, self._connection)
             self._latency = self._clock.monotonic() - self._started_at
         race.cancel_scope.cancel()
 
-    async def _hedge(self, patience: float, race: trio.Nursery) -> None:
-        """After ``patience`` seconds, add one endpoint after another to ``race``.
+    async def _hedge(self, hedge_after: float, race: trio.Nursery) -> None:
+        """After ``hedge_after`` seconds, add one endpoint after another to ``race``.
 
         The last one is the member's own, which may be a load balancer or a name with several addresses.
         """
-        await self._clock.sleep(patience)
+        await self._clock.sleep(hedge_after)
         try:
             echo = self._connection.start_check(_request(serializable=True))
         except NotProcessed:
             return
-        lead = max(patience / 2, min(_LEAD_SECONDS_MIN, self._timeout * PATIENCE_FRACTION / 2))
+        lead = max(hedge_after / 2, min(_LEAD_SECONDS_MIN, self._timeout * HEDGE_FRACTION / 2))
         count = len(self._connector.endpoints)
         skipped = self._hedged_count * count  # whole laps, so that each check dials other addresses
         self._hedged_count += 1
@@ -178,7 +178,7 @@ class MemberCheck:
     async def _try_endpoint(self, offset: int, lead: float, echo: Call, race: trio.Nursery) -> None:
         """Move the client to an endpoint, and end ``race``, once that is ``lead`` seconds ahead.
 
-        ``echo`` is a read that the client's own member can answer without its peers.
+        ``echo`` is a read that the client's own member can serve without its peers.
         """
 
         async def wait_until_ahead(other: Checked) -> None:
@@ -186,7 +186,7 @@ class MemberCheck:
             # After an outage, the first read may wait for a message that was lost, although its member works.
             race.start_soon(self._try_own_member, race)
             await self._clock.sleep(lead)
-            # On a narrow link, the answer waits behind a large response, which a move would only restart.
+            # On a narrow link, the response waits behind a large one, which a move would only restart.
             while not echo.ended and self._connection.silent_seconds() < 2 * lead:
                 await self._clock.sleep(lead)
             await trio.lowlevel.checkpoint_if_cancelled()  # two endpoints may be ahead at the same time
@@ -201,7 +201,7 @@ class MemberCheck:
 
 
 async def wait_until_served(world: World, connection: Checked) -> None:
-    """Repeat the read until its member answers it. Raise ``NotProcessed`` if it cannot be sent."""
+    """Repeat the read until its member serves it. Raise ``NotProcessed`` if it cannot be sent."""
     backoff = Backoff(world, maximum=RETRY_SECONDS_MAX)
     while True:
         call = connection.start_check(_request(serializable=False))

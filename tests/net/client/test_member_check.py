@@ -101,7 +101,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
 
 @contextmanager
 def losing_reads() -> Iterator[None]:
-    """Let no member ever answer the linearizable reads that arrive during the body."""
+    """Let no member ever serve the linearizable reads that arrive during the body."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Requests, "read_index", lambda *_: None)
         yield
