@@ -149,7 +149,7 @@ class _MirroredTable:
             await self.group.read_until("its command", self._write_once)
 
     async def _write_once(self) -> int:
-        version = await self.feature.expect_ok("step", partial(self.feature.db.call, Shelves.step))
+        version: int = await self.feature.expect_ok("step", partial(self.feature.db.call, Shelves.step))
         self._version = max(self._version, version)
         for reader in (*self.connected, *self.embedded):
             reader.note_acknowledged(version)
