@@ -19,7 +19,7 @@ from tercet.sim.engine.seeds import stream
 #: Blocks begin at the seeds 1, 201, 401 and so on. Each one uses every row of the planner's table.
 BLOCK_SEEDS: Final = 200
 #: The first runs of a block are short, and together use every feature workload that is not late.
-OPENING_RUNS: Final = 9
+OPENING_RUNS: Final = 10
 #: This many runs with a lasting fault follow them. Each costs about half as much as another run.
 EARLY_LASTING_RUNS: Final = 6
 #: The values that the first run prefers: the subsystems that have had the most bugs.
