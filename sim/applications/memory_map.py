@@ -1,13 +1,13 @@
 """The stand-in for ``mmap``.
 
-A map of a simulated file is a real map of an unnamed real file, which mirrors the inode. So it is a buffer,
-with CPython's methods and the kernel's copy-on-write. A change of the inode reaches the mirror immediately.
+A map of a simulated file is a real map of an unnamed real file, which shadows the inode. So it is a buffer,
+with CPython's methods and the kernel's copy-on-write. A change of the inode reaches the shadow immediately.
 
 A store through a method of the map is a system call that writes to the inode. No call announces a store
-through the buffer, so the mirror is compared with the inode when that is read or synced, and when the map or
+through the buffer, so the shadow is compared with the inode when that is read or synced, and when the map or
 its process ends. In both cases the data is then in the page cache, and a power cut can lose any part of it.
 
-The *inode* holds the contents of the simulated file, and its *mirror* is a real file with the same contents.
+The *inode* holds the contents of the simulated file, and its *shadow* is a real file with the same contents.
 A *store* is a write to mapped memory, and stores into a map with ``MAP_SHARED`` reach the file.
 ``kernel.untested_assumptions`` lists for the test's report what the run has used but could not simulate
 exactly. ``harness()`` suspends the simulator's guard against access to real files.
@@ -45,7 +45,7 @@ _MAP_SHARED = 1
 _MS_SYNC = 4
 _PROT_WRITE = 2
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
-_COMPARED_BYTES: Final = 1 << 16  # how much of the mirror is read and compared at a time
+_COMPARED_BYTES: Final = 1 << 16  # how much of the shadow is read and compared at a time
 #: The methods of a map that access its memory, and those among them that change it.
 _ACCESSORS: Final = (
     "__getitem__",
@@ -83,7 +83,7 @@ def _open_unnamed_file() -> Any:
         return open(memfd_create("tercet-mmap"), "r+b", buffering=0)
 
 
-class _Mirror:
+class _Shadow:
     """The real file behind the maps that one process has of one inode. It observes the inode."""
 
     def __init__(self, file: OpenFile, inode: Inode) -> None:
@@ -103,14 +103,14 @@ class _Mirror:
         self.reload()
 
         # Observe the inode. From now on, it calls ``changed``, ``resized``, ``reload`` and ``flush``.
-        inode.mirrors += (self,)
+        inode.shadows += (self,)
         self._handle = self.process.next_handle()
         self.process.resources[self._handle] = self
         self.kernel.cleanups.append(self.real_file.close)  # in case the process outlasts the run
 
     def is_attached(self) -> bool:
-        """Return whether the mirror still follows its inode. That ends with its last map or its process."""
-        return self in self.inode.mirrors
+        """Return whether the shadow still follows its inode. That ends with its last map or its process."""
+        return self in self.inode.shadows
 
     def reload(self) -> None:
         """Copy the whole inode to the real file."""
@@ -119,7 +119,7 @@ class _Mirror:
 
     def changed(self, offset: int, data: bytes) -> None:
         """Repeat a write to the simulated file in the real file behind the maps, so that they show it."""
-        # Skip a write that this mirror has made itself, to copy a change from a map to the simulated file.
+        # Skip a write that this shadow has made itself, to copy a change from a map to the simulated file.
         if self._is_copying_stores:
             return
         self.real_file_size = max(self.real_file_size, offset + len(data))
@@ -217,17 +217,17 @@ class _Mirror:
 
     def remove(self, map_id: int) -> None:
         """Forget the closed map with this ``id``, after copying its last changes to the simulated file."""
-        if not self.is_attached():  # the mirror has already ended with its process
+        if not self.is_attached():  # the shadow has already ended with its process
             return
         span = self.spans[map_id]
         self.flush(span.offset, span.offset + span.length)
         del self.spans[map_id]
         self.maps.pop(map_id, None)
-        if not self.spans:  # that was the last map, so close the mirror too
+        if not self.spans:  # that was the last map, so close the shadow too
             self.cut()
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
-        """End the mirror: copy the last stores to the simulated file, and stop observing that file.
+        """End the shadow: copy the last stores to the simulated file, and stop observing that file.
 
         The process calls this when it ends. Later stores, by the ``finally`` blocks of a killed program, thus
         never reach the file. ``reset`` and ``silent`` are unused. The process passes them because it ends its
@@ -235,26 +235,26 @@ class _Mirror:
         """
         if self.is_attached():
             self.flush(0, self.inode.size)
-            self.inode.mirrors = tuple(mirror for mirror in self.inode.mirrors if mirror is not self)
+            self.inode.shadows = tuple(shadow for shadow in self.inode.shadows if shadow is not self)
             self.process.resources.pop(self._handle, None)
             self.real_file.close()
 
 
-def _mirror_of(file: OpenFile, inode: Inode, writes_to_file: bool) -> _Mirror:
-    """Return the calling process's mirror of an inode for a new map, and create it if necessary.
+def _shadow_of(file: OpenFile, inode: Inode, writes_to_file: bool) -> _Shadow:
+    """Return the calling process's shadow of an inode for a new map, and create it if necessary.
 
     ``writes_to_file`` tells whether stores into the new map reach the simulated file.
     """
     process = current_process()
-    mirrors: tuple[Any, ...] = inode.mirrors
-    own_mirror: _Mirror | None = None
-    for mirror in mirrors:
-        if mirror.process is process:
-            own_mirror = mirror
-        elif writes_to_file or any(span.writes_to_file for span in mirror.spans.values()):
-            # Each process has its own mirror, so one would not see the other's stores at once.
+    shadows: tuple[Any, ...] = inode.shadows
+    own_shadow: _Shadow | None = None
+    for shadow in shadows:
+        if shadow.process is process:
+            own_shadow = shadow
+        elif writes_to_file or any(span.writes_to_file for span in shadow.spans.values()):
+            # Each process has its own shadow, so one would not see the other's stores at once.
             refuse("mmap.mmap", "processes cannot share memory; another one has mapped this file")
-    return _Mirror(file, inode) if own_mirror is None else own_mirror
+    return _Shadow(file, inode) if own_shadow is None else own_shadow
 
 
 def _arguments_by_name(args: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
@@ -320,16 +320,16 @@ class _MapType(type):
 
 
 class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
-    """Stands in for ``mmap.mmap``. Anonymous maps and those of real files have no mirror."""
+    """Stands in for ``mmap.mmap``. Anonymous maps and those of real files have no shadow."""
 
-    _mirror: _Mirror | None = None
+    _shadow: _Shadow | None = None
     _writes_to_file = False  # it is shared and writable, so its stores reach the file
     _extends_past_file = False  # the file ends before the last page
-    _file: OpenFile  # the mapped file, if there is a mirror
+    _file: OpenFile  # the mapped file, if there is a shadow
     _offset: int  # at which the map starts in that file
 
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
-        """Create a map. Linux cannot map a simulated file, so for such a file this maps its mirror."""
+        """Create a map. Linux cannot map a simulated file, so for such a file this maps its shadow."""
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
         arguments = _arguments_by_name(args, options)
         writes_to_file = _is_shared_and_writable(arguments)
@@ -339,7 +339,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         if index(fileno) < FIRST_DESCRIPTOR:  # a real file, or -1 for an anonymous map
             return _map_real_descriptor(cls, fileno, length, args, options)
 
-        # The descriptor is simulated. Make the checks of Linux, and then map the mirror instead of the file.
+        # The descriptor is simulated. Make the checks of Linux, and then map the shadow instead of the file.
         file = find(fileno)
         if not isinstance(file, OpenFile) or file.inode is None:  # a pipe, a socket or a directory
             # Linux cannot map these. The errno differs for a length of 0, which is invalid in itself.
@@ -347,26 +347,26 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         offset = arguments.get("offset", 0)
         length = _length_of_map(length, offset, file.inode.size)
         _require_access(file, writes_to_file)
-        mirror = _mirror_of(file, file.inode, writes_to_file)
+        shadow = _shadow_of(file, file.inode, writes_to_file)
         with harness():  # allows access to real files
-            self = _RealMap.__new__(cls, mirror.real_file.fileno(), length, *args, **options)
-        self._mirror = mirror
+            self = _RealMap.__new__(cls, shadow.real_file.fileno(), length, *args, **options)
+        self._shadow = shadow
         self._file = file
         self._offset = offset
         self._writes_to_file = writes_to_file
-        mirror.spans[id(self)] = _MappedSpan(offset, length, writes_to_file)
-        mirror.maps[id(self)] = self
+        shadow.spans[id(self)] = _MappedSpan(offset, length, writes_to_file)
+        shadow.maps[id(self)] = self
         return self
 
     def __del__(self) -> None:
-        """Remove this map from its mirror, which saves its last stores. Do nothing after the run."""
-        if self._mirror is not None and self._mirror.kernel is Kernel.current:
-            self._mirror.remove(id(self))
+        """Remove this map from its shadow, which saves its last stores. Do nothing after the run."""
+        if self._shadow is not None and self._shadow.kernel is Kernel.current:
+            self._shadow.remove(id(self))
 
     def close(self) -> None:
         _RealMap.close(self)
         MemoryMap.__del__(self)  # saves the last stores to the simulated file
-        self._mirror = None
+        self._shadow = None
 
     def __repr__(self) -> str:
         text: str = _RealMap.__repr__(self)
@@ -375,71 +375,71 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def __exit__(self, *_: object) -> None:
         MemoryMap.close(self)
 
-    def _begin_call_if_simulated(self) -> _Mirror | None:
-        """Begin a system call on a map of a simulated file, and return the map's mirror.
+    def _begin_call_if_simulated(self) -> _Shadow | None:
+        """Begin a system call on a map of a simulated file, and return the map's shadow.
 
         Return None if the call does not concern the simulation, and the real method is enough.
         """
-        mirror = self._mirror
+        shadow = self._shadow
         # The map may have no simulated file, may have outlived its run, or may be used by a thread that is
         # not part of the simulation.
-        if mirror is None or mirror.kernel is not Kernel.current or not is_guarded_thread():
+        if shadow is None or shadow.kernel is not Kernel.current or not is_guarded_thread():
             return None
         system_call()
-        # The mirror may have ended with its process. Another thread may also have closed the map just now,
+        # The shadow may have ended with its process. Another thread may also have closed the map just now,
         # because ``system_call`` can preempt the caller.
-        if not mirror.is_attached() or self.closed:
+        if not shadow.is_attached() or self.closed:
             return None
-        return mirror
+        return shadow
 
     def size(self) -> Any:
         """Return the size of the mapped file, which can differ from the length of the map."""
         real_size = _RealMap.size(self)  # raises if the map is closed
-        return real_size if self._mirror is None else self._mirror.inode.size
+        return real_size if self._shadow is None else self._shadow.inode.size
 
     def flush(self, offset: int = 0, size: int | None = None, /, **options: int) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
-        # This object really maps a temporary copy of the simulated file, its mirror. The real method syncs
+        # This object really maps a temporary copy of the simulated file, its shadow. The real method syncs
         # only that copy. Call it so that invalid arguments raise their usual errors.
         if size is None:
             _RealMap.flush(self, offset, **options)
         else:
             _RealMap.flush(self, offset, size, **options)
-        mirror = self._begin_call_if_simulated()
-        if mirror is None or not self._writes_to_file:  # the map cannot change a simulated file
+        shadow = self._begin_call_if_simulated()
+        if shadow is None or not self._writes_to_file:  # the map cannot change a simulated file
             return
         if not (options.get("flags") or _MS_SYNC) & _MS_SYNC:  # Linux syncs nothing for ``MS_ASYNC``
             return
         if size is None or size == -1:
             size = len(self)
         offset_in_file = self._offset + offset
-        covers_file = offset_in_file == 0 and size >= mirror.inode.size
+        covers_file = offset_in_file == 0 and size >= shadow.inode.size
         if not covers_file:
             # A real power cut could still lose the rest, so this run may miss a bug. Report that.
-            mirror.kernel.untested_assumptions.add("mmap.flush of a part of a file, which synced all of it")
+            shadow.kernel.untested_assumptions.add("mmap.flush of a part of a file, which synced all of it")
         self._file.sync()
 
     def resize(self, newsize: int, /) -> None:
         """Change the length of the map and the size of its file. An error leaves the map's old length."""
-        mirror = self._begin_call_if_simulated()
-        if mirror is None:  # the map has no simulated file
+        shadow = self._begin_call_if_simulated()
+        if shadow is None:  # the map has no simulated file
             _RealMap.resize(self, newsize)
             return
-        # The map shows the mirror, a real copy of the simulated file. ``_remap`` overwrites that copy, so
+        # The map shows the shadow, a real copy of the simulated file. ``_remap`` overwrites that copy, so
         # first save what the program has written to the map.
-        mirror.flush(0, mirror.inode.size)
+        shadow.flush(0, shadow.inode.size)
         old_length = len(self)
-        self._remap(mirror, newsize)
+        self._remap(shadow, newsize)
         try:
             self._file.truncate(self._offset + newsize)
         except OSError:
-            self._remap(mirror, old_length)
+            self._remap(shadow, old_length)
             raise
 
-    def _remap(self, mirror: _Mirror, length: int) -> None:
+    def _remap(self, shadow: _Shadow, length: int) -> None:
         """Change the length of the map, but not the size of the simulated file.
 
-        The map shows ``mirror``, a real file with the contents of the simulated one. The real ``resize`` also
+        The map shows ``shadow``, a real file with the contents of the simulated one. The real ``resize`` also
         resizes that file, which can discard data. So restore the file afterward, even if ``resize`` fails.
         """
         try:
@@ -447,9 +447,9 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         finally:
             # Record the length that the map has now. ``reload`` then restores the real file to
             # ``real_file_size`` bytes, which must cover the whole map.
-            mirror.spans[id(self)] = _MappedSpan(self._offset, len(self), self._writes_to_file)
-            mirror.real_file_size = max(mirror.real_file_size, self._offset + len(self))
-            mirror.reload()
+            shadow.spans[id(self)] = _MappedSpan(self._offset, len(self), self._writes_to_file)
+            shadow.real_file_size = max(shadow.real_file_size, self._offset + len(self))
+            shadow.reload()
 
 
 def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tuple[int, int]:
@@ -492,22 +492,22 @@ def _wrap_accessor(name: str) -> Any:
 
     def method(self: MemoryMap, *args: Any) -> Any:
         """Call the inherited method, and copy what it stores in a shared map to the simulated file."""
-        mirror = None
+        shadow = None
         if is_store and self._writes_to_file:
-            mirror = self._begin_call_if_simulated()
+            shadow = self._begin_call_if_simulated()
         # If the file has been truncated below the map, a real access could kill the process with SIGBUS. That
         # is not simulated, so fail the test. A closed map is left to the real method, which raises
         # ``ValueError``.
         if self._extends_past_file and not self.closed:
             refuse("mmap", "the file has become shorter than its map, so Linux can send SIGBUS")
-        if mirror is None:  # the call does not change a simulated file
+        if shadow is None:  # the call does not change a simulated file
             return inherited(self, *args)
         # A fault can kill the process here, before the store.
         report_io("write", "mmap", self._file.path)
         result = inherited(self, *args)
         # Copy the changed bytes to the simulated file, in which the map begins at ``_offset``.
         start, end = _stored_range(self, name, args)
-        mirror.copy_stores_to_inode(self._offset + start, self._offset + end)
+        shadow.copy_stores_to_inode(self._offset + start, self._offset + end)
         return result
 
     method.__name__ = name

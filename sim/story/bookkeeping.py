@@ -6,6 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from tercet.net.client.rpc.member_check import MEMBER_CHECK_KEY
+
 from ..common.objects import ObjectId, ObjectKind
 from ..protocols.grpc import SPREAD_PREFIX
 from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, TaskLogEvent, TimelineEvent
@@ -54,6 +56,8 @@ def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]
                 return True
             case RequestEvent(member_api="grpc") if event.call.startswith("Attempts"):
                 return True  # also without a response: a worker always cancels its last poll
+            case RequestEvent() if ObjectId.key(MEMBER_CHECK_KEY) in event.objects:
+                return True  # the client's later calls show to which member it has moved
             case EntryEvent() | RequestEvent():
                 objects = {item for item in event.objects if item.kind in _STORED_KINDS}
                 return bool(objects) and objects <= internal

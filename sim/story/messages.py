@@ -104,6 +104,9 @@ class MessageReader:
                 return self._describe_comparison(message)
             case "CallRequest":
                 return self._describe_call_request(message)
+            case "TableKeysRequest":
+                purpose = "waits for a change" if message.wait_ms else "updates a local copy"
+                return f"of {message.machine}.{message.field}, which {purpose}"
             case "TxnRequest":
                 return self._describe_txn_request(message)
             case "TxnResponse":

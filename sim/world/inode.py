@@ -27,7 +27,7 @@ PARTIAL_MODES = ("prefix", "scatter")
 _Operation: TypeAlias = tuple[int, bytes | None]
 
 
-class Mirror(Protocol):
+class Shadow(Protocol):
     """A copy of an inode's cache that a program has mapped into its memory. Positions are in bytes."""
 
     def changed(self, offset: int, data: bytes) -> None:
@@ -53,8 +53,8 @@ class Inode:
         "_pending_times",
         "data",
         "durable_size",
-        "mirrors",
         "number",
+        "shadows",
         "size",
     )
 
@@ -62,7 +62,7 @@ class Inode:
         self.number = number
         self.data = bytearray()  # the cache; may be shorter than ``size``
         self.size = 0
-        self.mirrors: tuple[Mirror, ...] = ()
+        self.shadows: tuple[Shadow, ...] = ()
         self._durable = bytearray()
         self.durable_size = 0
         self._pending: list[_Operation] = []
@@ -77,16 +77,16 @@ class Inode:
         self.size = max(self.size, offset + len(data))
         self._pending.append((offset, bytes(data)))
         self._pending_times.append(at)
-        for mirror in self.mirrors:
-            mirror.changed(offset, data)
+        for shadow in self.shadows:
+            shadow.changed(offset, data)
 
     def resize(self, size: int, at: int = 0) -> None:
         del self.data[size:]
         self.size = size
         self._pending.append((size, None))
         self._pending_times.append(at)
-        for mirror in self.mirrors:
-            mirror.resized(size)
+        for shadow in self.shadows:
+            shadow.resized(size)
 
     def roll_back_after(self, now: int) -> None:
         """Roll back the operations after ``now``, when the program died."""
@@ -139,13 +139,13 @@ class Inode:
         if stays_cached:
             self.data = cached_data
             self.size = cached_size
-        for mirror in self.mirrors:
-            mirror.reload()
+        for shadow in self.shadows:
+            shadow.reload()
 
     def read(self, offset: int, length: int) -> bytes:
         end = min(offset + length, self.size)
-        for mirror in self.mirrors:
-            mirror.flush(offset, end)
+        for shadow in self.shadows:
+            shadow.flush(offset, end)
         return bytes(self.data[offset:end]).ljust(end - offset, b"\0")
 
     # -- durability -------------------------------------------------------------------------------
@@ -153,8 +153,8 @@ class Inode:
     @property
     def written(self) -> int:
         """The number of writes and size changes so far, for use with ``commit``."""
-        for mirror in self.mirrors:
-            mirror.flush(0, self.size)
+        for shadow in self.shadows:
+            shadow.flush(0, self.size)
         return self._committed_count + len(self._pending)
 
     @property
@@ -183,7 +183,7 @@ class Inode:
         other._durable = self._durable.copy()
         other._pending = self._pending.copy()
         other._pending_times = self._pending_times.copy()
-        other.mirrors = ()
+        other.shadows = ()
         return other
 
     def own_cut_mode(self, mode: str, rng: random.Random) -> str:
@@ -271,13 +271,13 @@ class Inode:
 
     def flip(self, bit: int) -> None:
         """Simulate bit rot: flip one bit in both the cache and the durable contents."""
-        for mirror in self.mirrors:
-            mirror.flush(0, self.size)
+        for shadow in self.shadows:
+            shadow.flush(0, self.size)
         for store in (self.data, self._durable):
             if bit // 8 < len(store):
                 store[bit // 8] ^= 1 << bit % 8
-        for mirror in self.mirrors:
-            mirror.reload()
+        for shadow in self.shadows:
+            shadow.reload()
 
     def cut_tail(self, count: int) -> None:
         """Durably truncate the last ``count`` bytes of the file."""

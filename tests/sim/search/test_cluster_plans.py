@@ -17,6 +17,8 @@ from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.stages import stages_for
 from tercet.sim.testbed.sent_requests import Effect, SentRequests
 
+from tests.support.net.client.mirror import Flags
+
 pytestmark = pytest.mark.costly
 
 COMMANDS = {f"gRPC Call steps.step{number}" for number in range(1, 6)}
@@ -94,6 +96,19 @@ def required_runs(baseline: SimulationResult, kind: str) -> list[tuple[str, int]
 def test_only_commands_and_the_end_of_the_users_lease_are_writes(baseline: SimulationResult) -> None:
     writes = [request.text for request in baseline.sent.requests if request.effect is Effect.CHANGE]
     assert sorted(writes) == sorted(WRITES)
+
+
+def test_requests_of_a_mirror_get_faults_and_the_checks_of_a_member_do_not() -> None:
+    async def follow() -> None:
+        async with tercet.connect() as db, db.mirror(Flags.users, max_age=30):
+            await trio.sleep(12)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("a").run(follow)
+
+    result = run_test(test, WorldConfig(members=1, clients=0, limit=60, machines=(Flags,)), TestPlan())
+    aimed_at = {request.text for request in result.sent.requests if request.effect is not Effect.ROUTINE}
+    assert aimed_at == {"gRPC TableKeys flags.users", "gRPC TableKeys flags.users poll"}
 
 
 def test_writes_come_first_and_bookkeeping_gets_no_run_beyond_the_budget(baseline: SimulationResult) -> None:

@@ -79,6 +79,20 @@ def report_of(
     return re.sub(r"(?<=\S)\s\s+(?=\[)", " ", report)
 
 
+@pytest.mark.costly
+def test_story_names_the_requests_of_a_mirror_and_omits_the_checks_of_its_member() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db, db.mirror(Hall.seats) as seats:
+            await db.call(Hall.sell, "1", False)
+            world.pause("n1")
+            await trio.sleep(6)
+            seats.current()
+
+    report = report_of(scenario, members=1)
+    assert "TableKeys of hall.seats, which updates a local copy -> no response" in report
+    assert "member-check" not in report
+
+
 def call_gateway(path: str, body: dict[str, Any]) -> Any:
     with urllib.request.urlopen(f"http://n1:2379/v3/{path}", json.dumps(body).encode()) as response:
         return json.load(response)
