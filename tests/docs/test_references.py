@@ -77,7 +77,8 @@ def names_of(body: list[ast.stmt]) -> Names:
         match node:
             case ast.ClassDef(name=name):
                 found.classes[name] = inner = names_of(node.body)
-                inner.bases = tuple(base.id for base in node.bases if isinstance(base, ast.Name))
+                bases = (base.value if isinstance(base, ast.Subscript) else base for base in node.bases)
+                inner.bases = tuple(base.id for base in bases if isinstance(base, ast.Name))
                 inner.values |= {k: v for k, v in instance_attributes(node).items() if k not in inner.values}
                 found.values[name] = None
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):

@@ -7,20 +7,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from tercet.core.errors import TercetError
 
-from ..bridges.blocking_bridge import BlockingProxy, Connector
+from ..bridges.blocking_bridge import BlockingProxy, Connector, SyncIterator
 from .config import MirrorConfig
 from .mirror import Mirror
 from .state import TableState
 
-if TYPE_CHECKING:
-    from ..sync import SyncIterator
-
 K = TypeVar("K")
 V = TypeVar("V")
+
+#: A mirror stops when nothing refers to it. This keeps it running for ``db.mirror(table).changes()``.
+_MIRRORS_OF_ITERATORS: Final[weakref.WeakKeyDictionary[object, object]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(slots=True)
@@ -93,7 +93,7 @@ class SyncMirror(Generic[K, V]):
     def changes(self, max_age: float | None = None) -> SyncIterator[tuple[TableState[K, V], list[K]]]:
         """See ``Mirror.changes``."""
         changes = BlockingProxy(self._connector, lambda _: self._mirror()).changes(max_age)
-        changes._owner = self  # the mirror stops when nothing refers to it
+        _MIRRORS_OF_ITERATORS[changes] = self
         return changes  # type: ignore[no-any-return]
 
     def _mirror(self) -> Mirror[K, V]:

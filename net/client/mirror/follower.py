@@ -64,6 +64,8 @@ class Follower:
         self._scope = trio.CancelScope()
         self._error: TercetError | None = None  # of the last confirmation
         self._load_count = 0
+        self._load_started_at = 0.0
+        self._load_seconds = 0.0  # from the first page of the last listing to its last one
         self._is_catching_up = False  # the last response had no room for all rows
         self._must_pause = False  # the last response has started an incomplete load again
         self._reload_backoff = Backoff(client.world, maximum=_RELOAD_PAUSE_SECONDS_MAX)
@@ -189,7 +191,7 @@ class Follower:
         while not self._is_catching_up:  # another member would start the load again
             await self.clock.sleep(max(self.interval, _LATE_SECONDS_MIN))
             if (connection := self._client.current_connection) is not None:
-                connection.check_member(0)
+                connection.check_member(self._load_seconds)  # a move would cost as much again
 
     async def _poll(self) -> None:
         """Keep a long poll open, and send the confirmations that become due, until the cursor moves."""
@@ -231,13 +233,17 @@ class Follower:
 
     async def _apply(self, response: rpc.TableKeysResponse) -> None:
         draft = self._draft
+        was_listing = bool(draft.cursor.next_key)
         await draft.apply(response)
         self._error = None
         self._is_catching_up = not draft.is_exact
         if response.is_first_page:
+            self._load_started_at = self.clock.monotonic()
             self._load_count += 1
             if self._load_count > 1:
                 self._client.metrics.add("tercet_mirror_reloads_total", table=self._config.name)
+        if was_listing or response.is_first_page:
+            self._load_seconds = self.clock.monotonic() - self._load_started_at
         if draft.cursor.next_key > self._furthest_key:  # a listing that starts again and again is no progress
             self._furthest_key = draft.cursor.next_key
             self._progressed_at = self.clock.monotonic()

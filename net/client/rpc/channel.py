@@ -188,7 +188,7 @@ class GrpcChannel(ABC):
         """
 
     def confirm_member(self) -> None:  # noqa: B027
-        """Postpone the next check, because the member has just served a linearizable request."""
+        """End a running check and postpone the next: the member has just served a linearizable request."""
 
     def probe_during(self, call: Call, path: str, message: bytes, metadata: Metadata) -> None:  # noqa: B027
         """Detect a silent server during this request; see ``KeepaliveParams.probe``.

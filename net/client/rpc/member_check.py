@@ -36,7 +36,7 @@ HEDGE_FRACTION: Final = 0.2
 _LEAD_SECONDS_MIN: Final = 0.25  # Fixed: a shorter timeout lowers it.
 #: The read has no token, and needs no permission: Tercet and etcd reject it only after they have caught up
 #: with the leader. ``MemberList`` would not do, because it is never linearizable in etcd 3.4.
-_KEY: Final = b"tercet/member-check"
+MEMBER_CHECK_KEY: Final = b"tercet/member-check"
 RANGE: Final = "/etcdserverpb.KV/Range"
 
 
@@ -79,6 +79,7 @@ class MemberCheck:
         self._due_at = inf  # of the next check, on the monotonic clock
         self._hedge_after = self._timeout * HEDGE_FRACTION  # of the next check, in seconds
         self._pause = trio.CancelScope()  # until then
+        self._race = trio.CancelScope()  # of the latest check
         self._is_running = False
         self._started_at = -inf  # of the latest check
         self._ended_at = -inf
@@ -104,6 +105,7 @@ class MemberCheck:
 
     def postpone(self) -> None:
         """See ``GrpcChannel.confirm_member``."""
+        self._race.cancel()  # a slow member that serves is better than a move, which reloads each mirror
         if self._due_at < inf:
             self._due_at = self._clock.monotonic() + self._timeout * INTERVAL_FRACTION
 
@@ -140,7 +142,7 @@ class MemberCheck:
             # In a lasting overload, further connections would only add to the load.
             hedge_after = max(hedge_after, min(2 * self._latency, self._timeout))
         self._latency = 0.0
-        with self._clock.timeout(hedge_after + 2 * self._timeout):
+        with self._clock.timeout(hedge_after + 2 * self._timeout) as self._race:
             async with trio.open_nursery() as race:
                 race.start_soon(self._hedge, hedge_after, race)
                 await self._try_own_member(race)
@@ -220,7 +222,7 @@ async def wait_until_served(world: World, connection: Checked) -> None:
 
 
 def _request(*, serializable: bool) -> bytes:
-    return RangeRequest(key=_KEY, count_only=True, serializable=serializable).SerializeToString()
+    return RangeRequest(key=MEMBER_CHECK_KEY, count_only=True, serializable=serializable).SerializeToString()
 
 
 def _is_access_error(error: TercetError) -> bool:

@@ -230,6 +230,24 @@ def test_user_without_permissions_stays_with_a_healthy_member_and_leaves_a_laggi
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("has_served", [True, False])
+def test_member_that_serves_another_request_during_a_check_keeps_its_client(run: Run, has_served) -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            connection = await rpc_client_of(db).connection()
+            await db.get("a")
+            setting.world.pause(setting.names[0])
+            connection.check_member(0)
+            await trio.sleep(0.1)
+            if has_served:
+                connection.confirm_member()
+            await trio.sleep(1)
+            assert (rpc_client_of(db).current_connection is connection) == has_served
+
+    run(test)
+
+
+@pytest.mark.costly
 def test_checks_are_shared_and_an_idle_client_sends_none(run: Run) -> None:
     async def test(setting: Setting) -> None:
         async with setting.watching() as db, db.watch("b"), db.watch("c"):
