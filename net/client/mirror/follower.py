@@ -24,6 +24,7 @@ from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch
 from .config import MirrorConfig
 from .draft import PAGE_BYTES_MAX, PAGE_BYTES_MIN, Draft
+from .loading import Loading
 from .state import TableState
 
 _POLL_SECONDS: Final = 10.0  # the server's limit of a long poll
@@ -31,8 +32,6 @@ _POLL_SECONDS: Final = 10.0  # the server's limit of a long poll
 _LATE_SECONDS_MIN: Final = 0.25  # Fixed: it only starts a comparison of the members.
 #: The pause after a change, so that a busy table costs its member at most 50 responses per second.
 _GATHER_PAUSE_SECONDS: Final = 0.02
-#: The longest pause before a mirror continues a load that has started again.
-_RELOAD_PAUSE_SECONDS_MAX: Final = 10.0
 
 
 class Published(NamedTuple):
@@ -63,14 +62,8 @@ class Follower:
         self._draft = Draft(config)
         self._scope = trio.CancelScope()
         self._error: TercetError | None = None  # of the last confirmation
-        self._load_count = 0
-        self._load_started_at = 0.0
-        self._load_seconds = 0.0  # from the first page of the last listing to its last one
-        self._is_catching_up = False  # the last response had no room for all rows
-        self._must_pause = False  # the last response has started an incomplete load again
-        self._reload_backoff = Backoff(client.world, maximum=_RELOAD_PAUSE_SECONDS_MAX)
-        self._furthest_key = b""  # that any listing has reached since the last published state
-        self._progressed_at = -inf  # when that key last grew
+        self._loading = Loading(client.world)
+        self._poll_backoff = Backoff(client.world, maximum=self.interval)
         # Confirmations are numbered, so that ``latest`` can wait for one that was sent after its call.
         self._sent = 0
         self._needed = 0
@@ -85,7 +78,8 @@ class Follower:
     def start(self) -> None:
         """Start to load the table, unless that has happened."""
         if not self.is_started:
-            self.is_started = self.is_running = True
+            self.is_started = True
+            self.is_running = True
             self._client.connector.tasks.start_soon(self._run)
 
     def stop(self) -> None:
@@ -107,7 +101,7 @@ class Follower:
         self._woken.set()
         started_at = self.clock.monotonic()
         while self._confirmed < needed or self.published.state is None:
-            deadline = max(started_at, self._progressed_at) + self._client.request_timeout
+            deadline = max(started_at, self._loading.progressed_at) + self._client.request_timeout
             seconds_left = deadline - self.clock.monotonic()
             is_rejected = self._failed >= needed and _is_rejection(self._error)
             if seconds_left <= 0 or is_rejected or not self.is_running:
@@ -130,10 +124,8 @@ class Follower:
         else:
             age = self.age()
             fact = "is not loaded" if age == inf else f"was last confirmed {age:.1f} s ago"
-            cause = error or (
-                "rows are still arriving" if self._is_catching_up else "no response has arrived"
-            )
-            failure = Unavailable(f"the mirror of {name} {fact}: {cause}")
+            delay = "rows are still arriving" if self._loading.is_incomplete else "no response has arrived"
+            failure = Unavailable(f"the mirror of {name} {fact}: {error or delay}")
         failure.__cause__ = error
         return failure
 
@@ -174,24 +166,21 @@ class Follower:
         if connection is not None and connection is self._client.current_connection:
             connection.confirm_member()
         is_fast = self.clock.monotonic() - sent_at < self._client.request_timeout / 8
-        # The changes during a pause may leave a gap too. That is no reason for another pause.
-        self._must_pause = response.is_first_page and self._is_catching_up and not self._must_pause
         await self._apply(response)
         if self._draft.is_exact:
             self._confirmed = number
             self._publish(confirmed_at=sent_at)
-        elif self._must_pause:
-            # The table changes faster than its rows arrive, or the client keeps moving. More would not help.
-            await self._reload_backoff.sleep()
-        elif is_fast:
+            return
+        if is_fast:
             self._draft.page_bytes = min(2 * self._draft.page_bytes, PAGE_BYTES_MAX)
+        await self._loading.pause_after_restart()
 
     async def _report_if_late(self) -> None:
         """Once a confirmation is late, let the client compare its member with the others."""
-        while not self._is_catching_up:  # another member would start the load again
+        while not self._loading.is_incomplete:  # another member would start the load again
             await self.clock.sleep(max(self.interval, _LATE_SECONDS_MIN))
             if (connection := self._client.current_connection) is not None:
-                connection.check_member(self._load_seconds)  # a move would cost as much again
+                connection.check_member(self._loading.seconds)  # a move would cost as much again
 
     async def _poll(self) -> None:
         """Keep a long poll open, and send the confirmations that become due, until the cursor moves."""
@@ -202,9 +191,8 @@ class Follower:
         async def poll() -> None:
             try:
                 polled.append(await self._send(request))
-            except (
-                TercetError
-            ):  # only a confirmation's error counts: a member that is behind may lack a grant
+            except TercetError:
+                # Only the error of a confirmation counts. A member that is behind may lack a new grant.
                 polled.append(None)
             self._woken.set()
 
@@ -213,16 +201,22 @@ class Follower:
                 await self._wait_until_due(self.interval - self.age())
                 if not polled and self._is_due():
                     await self._confirm()
-        if self._draft.cursor != cursor:
-            return
-        (response,) = polled
-        if response is None or response.is_first_page:  # another member may be behind the published state
+        if self._draft.cursor == cursor:
+            await self._handle_poll(*polled)
+
+    async def _handle_poll(self, response: rpc.TableKeysResponse | None) -> None:
+        """Apply the response to a long poll, and pause. None: the poll has failed."""
+        if response is None:
+            await self._wait_until_due(min(self._poll_backoff.next_delay(), self.interval - self.age()))
+            self._draft.is_exact = False  # so the next request is a confirmation
+        elif response.is_first_page:  # it may come from another member, which is behind the published state
             self._draft.is_exact = False
         else:
+            self._poll_backoff.reset()
             await self._apply(response)
-        if self._draft.is_exact:
-            self._publish(confirmed_at=self.published.confirmed_at)
-        await self._wait_until_due(_GATHER_PAUSE_SECONDS)
+            if self._draft.is_exact:
+                self._publish(confirmed_at=self.published.confirmed_at)
+                await self._wait_until_due(_GATHER_PAUSE_SECONDS)
 
     async def _wait_until_due(self, seconds: float) -> None:
         """Wait for ``seconds``, unless ``latest`` is called or the long poll ends."""
@@ -232,27 +226,15 @@ class Follower:
                 await self._woken.wait()
 
     async def _apply(self, response: rpc.TableKeysResponse) -> None:
-        draft = self._draft
-        was_listing = bool(draft.cursor.next_key)
-        await draft.apply(response)
+        await self._draft.apply(response)
         self._error = None
-        self._is_catching_up = not draft.is_exact
-        if response.is_first_page:
-            self._load_started_at = self.clock.monotonic()
-            self._load_count += 1
-            if self._load_count > 1:
-                self._client.metrics.add("tercet_mirror_reloads_total", table=self._config.name)
-        if was_listing or response.is_first_page:
-            self._load_seconds = self.clock.monotonic() - self._load_started_at
-        if draft.cursor.next_key > self._furthest_key:  # a listing that starts again and again is no progress
-            self._furthest_key = draft.cursor.next_key
-            self._progressed_at = self.clock.monotonic()
+        self._loading.record(response)
+        if response.is_first_page and self._loading.count > 1:
+            self._client.metrics.add("tercet_mirror_reloads_total", table=self._config.name)
 
     def _publish(self, confirmed_at: float) -> None:
         if self.is_running:  # ``stop`` may be called while a response is waiting for this task
             self.published = Published(self._draft.state(), confirmed_at)
-        self._furthest_key = b""
-        self._reload_backoff.reset()
         self._readers.unpark_all()
 
     def _record_error(self, error: TercetError) -> None:
@@ -267,7 +249,6 @@ class Follower:
     def _drop_copy(self) -> None:
         self.published = _NOTHING
         self._draft = Draft(self._config)
-        self._is_catching_up = False
         self._readers.unpark_all()
 
 

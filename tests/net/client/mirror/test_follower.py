@@ -146,6 +146,50 @@ def test_changes_during_the_pause_before_a_reload_cause_no_further_pause(monkeyp
 
 
 @pytest.mark.costly
+def test_failing_long_polls_are_retried_less_and_less(monkeypatch):
+    send = Follower._send
+    polls = []
+
+    async def fail_polls(follower, request):
+        if request.wait_ms:
+            polls.append(request)
+            raise tercet.Unavailable("a proxy rejects it")
+        return await send(follower, request)
+
+    async def test(env, db):
+        async with db.mirror(Flags.users, max_age=3) as users:
+            await trio.sleep(10)
+            assert len(polls) < 25
+            assert users.age < 1.1
+
+    monkeypatch.setattr(Follower, "_send", fail_polls)
+    run(test)
+
+
+@pytest.mark.costly
+def test_load_that_starts_again_near_its_end_still_counts_as_progress(monkeypatch):
+    monkeypatch.setattr(machine_table_keys, "PAGE_KEYS", 1)
+    send = Follower._send
+    requests = []
+
+    async def send_slowly(follower, request):
+        requests.append(request)
+        if len(requests) == 10:
+            request.ClearField("cursor")
+        await trio.sleep(1)
+        return await send(follower, request)
+
+    async def test(env, db):
+        await db.call(Flags.put, "c", 0, 7)
+        async with db.mirror(Flags.users) as users:
+            assert len(users.current()) == 10
+            assert await metric(db, "reloads_total") == 1
+
+    monkeypatch.setattr(Follower, "_send", send_slowly)
+    run(test)
+
+
+@pytest.mark.costly
 def test_closed_client_ends_its_mirror():
     async def test(env, db):
         async with env.connect() as other:
