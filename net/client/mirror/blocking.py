@@ -28,19 +28,19 @@ class _Copy:
     """The mirror of one process."""
 
     mirror: Mirror[Any, Any]
-    has_loaded: bool = False
+    has_waited: bool = False  # for the first state, so that an outage does not block each later read
 
     async def load(self) -> None:
         """On Trio: wait for the first state. After an error, the mirror keeps trying."""
-        self.mirror._follower.start()
-        await self.mirror.latest()
-        self.has_loaded = True
+        with suppress(TercetError):  # the read that follows raises it
+            await self.mirror.latest()
+        self.has_waited = True
 
 
 class SyncMirror(Generic[K, V]):
     """The blocking ``Mirror``, with the same methods. It can be a global variable, also before ``fork()``.
 
-    ``with`` is optional. The first use in each process waits for the table, and raises as ``latest`` does.
+    ``with`` is optional. The first read in each process waits for the table, as ``latest`` does.
     The mirror follows its table until its block ends, its client is closed, or nothing refers to it.
 
     Example::
@@ -64,7 +64,7 @@ class SyncMirror(Generic[K, V]):
 
     def __enter__(self) -> Self:
         try:
-            self._mirror()
+            self._mirror().current(inf)  # raises why the table is not loaded
         except BaseException:
             self.__exit__()
             raise
@@ -76,10 +76,8 @@ class SyncMirror(Generic[K, V]):
 
     @property
     def age(self) -> float:
-        """See ``Mirror.age``."""
-        with suppress(TercetError):
-            return self._mirror().age
-        return inf
+        """See ``Mirror.age``. This does not wait for the first load."""
+        return self._copy(self._connector.session()).mirror.age
 
     def current(self, max_age: float | None = None) -> TableState[K, V]:
         """See ``Mirror.current``."""
@@ -87,7 +85,8 @@ class SyncMirror(Generic[K, V]):
 
     def latest(self) -> TableState[K, V]:
         """See ``Mirror.latest``."""
-        state: TableState[K, V] = self._connector.session().run(self._mirror().latest)
+        session = self._connector.session()
+        state: TableState[K, V] = session.run(self._copy(session).mirror.latest)
         return state
 
     def changes(self, max_age: float | None = None) -> SyncIterator[tuple[TableState[K, V], list[K]]]:
@@ -97,17 +96,25 @@ class SyncMirror(Generic[K, V]):
         return changes  # type: ignore[no-any-return]
 
     def _mirror(self) -> Mirror[K, V]:
-        """Return the mirror of this process, once it has been loaded."""
-        if self._is_closed:
-            raise RuntimeError(f"the mirror of {self._config.name} is closed: call db.mirror again")
+        """Return the mirror of this process, after its first attempt to load."""
         session = self._connector.session()
         copy = self._copies.get(session)
-        if copy is None:
-            # Several threads may get here together. With ``setdefault``, they all use the same copy.
-            copy = self._copies.setdefault(session, _Copy(Mirror(session.value._client, self._config)))
-        if not copy.has_loaded:
+        if copy is None or not copy.has_waited:
+            copy = self._copy(session)
             session.run(copy.load)
         return copy.mirror
+
+    def _copy(self, session: Any) -> _Copy:
+        """Return the copy of a session without a wait. It starts to load on first use."""
+        if self._is_closed:
+            raise RuntimeError(f"the mirror of {self._config.name} is closed: call db.mirror again")
+        if session not in self._copies:
+            # Several threads may get here together. With ``setdefault``, they all use the same copy.
+            self._copies.setdefault(session, _Copy(Mirror(session.value._client, self._config)))
+        copy = self._copies[session]
+        if not copy.mirror._follower.is_started:
+            session.on_trio(copy.mirror._follower.start)
+        return copy
 
 
 def _stop_copies(copies: dict[Any, _Copy]) -> None:
@@ -115,3 +122,4 @@ def _stop_copies(copies: dict[Any, _Copy]) -> None:
     for session, copy in list(copies.items()):
         if not session.guard.forked:
             session.on_trio(copy.mirror._follower.stop)
+    copies.clear()

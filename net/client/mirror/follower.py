@@ -32,6 +32,9 @@ _POLL_SECONDS: Final = 10.0  # the server's limit of a long poll
 _LATE_SECONDS_MIN: Final = 0.25  # Fixed: it only starts a comparison of the members.
 #: The pause after a change, so that a busy table costs its member at most 50 responses per second.
 _GATHER_PAUSE_SECONDS: Final = 0.02
+#: The longest pause after a rejection. Each attempt may cost a login, and a line in the audit log.
+_REJECTED_PAUSE_SECONDS_MAX: Final = 10.0
+_NO_RESPONSE: Final = "no later confirmation has arrived, for which latest() would wait"
 
 
 class Published(NamedTuple):
@@ -119,18 +122,26 @@ class Follower:
         if isinstance(error, ClusterMismatch):
             failure = ClusterMismatch(f"cannot mirror {name}: {error}")
         elif _is_rejection(error):
-            prefix = f"machine/{self._config.definition.name}/"
-            failure = Rejected(f"cannot mirror {name}, which needs Tercet and READ on {prefix}: {error}")
+            failure = Rejected(f"cannot mirror {name}{self._requirement(error)}: {error}")
         else:
             age = self.age()
             fact = "is not loaded" if age == inf else f"was last confirmed {age:.1f} s ago"
-            delay = "rows are still arriving" if self._loading.is_incomplete else "no response has arrived"
+            delay = "rows are still arriving" if self._loading.is_incomplete else _NO_RESPONSE
             failure = Unavailable(f"the mirror of {name} {fact}: {error or delay}")
         failure.__cause__ = error
         return failure
 
+    def _requirement(self, error: TercetError | None) -> str:
+        """Return the clause of a message that names what a rejected mirror lacks; "" if that is unknown."""
+        clauses = {
+            Status.PERMISSION_DENIED: f", which needs READ on machine/{self._config.definition.name}/",
+            Status.UNIMPLEMENTED: ", because this server is not Tercet and has no tables",
+        }
+        return clauses.get(error.code, "") if isinstance(error, RpcRejected) else ""
+
     async def _run(self) -> None:
         backoff = Backoff(self._client.world, maximum=min(1.0, self.interval))
+        rejected_backoff = Backoff(self._client.world, maximum=_REJECTED_PAUSE_SECONDS_MAX)
         metrics = self._client.metrics
         name = self._config.name
         metrics.add("tercet_mirror_reloads_total", 0, table=name)
@@ -140,9 +151,12 @@ class Follower:
                     try:
                         await (self._confirm() if self._is_due() else self._poll())
                         backoff.reset()
+                        rejected_backoff.reset()
                     except TercetError as error:
                         self._record_error(error)
                         await backoff.sleep()
+                        if is_misconfigured(error):
+                            await self._wait_until_due(rejected_backoff.next_delay())
         finally:
             self.stop()  # the client may have closed first
 
@@ -221,7 +235,7 @@ class Follower:
     async def _wait_until_due(self, seconds: float) -> None:
         """Wait for ``seconds``, unless ``latest`` is called or the long poll ends."""
         self._woken = trio.Event()
-        if self._needed <= self._confirmed:
+        if self._needed <= max(self._confirmed, self._failed):
             with self.clock.timeout(seconds):
                 await self._woken.wait()
 

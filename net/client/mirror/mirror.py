@@ -106,6 +106,7 @@ class Mirror(Generic[K, V]):
         The keys are sorted, and include removed ones. The first item has the current state with all its keys.
         A slow reader skips states. A step raises as ``current(max_age)`` does, and the iterator can then
         continue. A step that follows an error waits for a confirmation, for a third of the mirror's limit.
+        When the mirror's block ends, a step raises ``RuntimeError``, so cancel its task before that.
         """
         if max_age is not None:
             check_age_limit(max_age)

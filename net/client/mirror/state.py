@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from copy import copy
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 import trio
@@ -81,6 +81,9 @@ class TableState(OrderedItems[K, V]):
 
     def __repr__(self) -> str:
         return f"<TableState of {self._config.name} with {len(self):,} items>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"a state of {self._config.name} cannot be pickled or copied: use dict(state)")
 
     def _check_prefix(self, key: object, row_key: bytes) -> None:
         """Raise ``ValueError`` if the mirror cannot know whether the table has a key."""

@@ -103,7 +103,10 @@ class KeyCodec:
     def prefix_range(self, prefix: tuple[Any, ...]) -> tuple[bytes, bytes]:
         """Return the start and the stop of the keys that begin with these parts; see ``encode_bound``."""
         if not isinstance(prefix, tuple):
-            raise TypeError(f"a prefix is the first parts of a tuple key, such as ({repr(prefix)[:80]},)")
+            if self._is_simple_type:
+                raise TypeError(f"only tuple keys have a prefix, so {self._name} cannot take {prefix!r:.80}")
+            parts = tuple(prefix) if isinstance(prefix, list) else (prefix,)
+            raise TypeError(f"a prefix is the first parts of a tuple key, such as {parts!r:.80}")
         start = self.encode_bound(prefix)
         assert start is not None
         # Instead of the final zero, a longer key has a tag. 255 would continue a string with a zero in it.

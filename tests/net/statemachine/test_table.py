@@ -409,5 +409,5 @@ def test_prefix_selects_the_keys_with_equal_first_parts(
 
 @pytest.mark.parametrize(("machine", "prefix"), [(Paths, b"a"), (Paths, (1,)), (Player, 1), (Player, (1,))])
 def test_prefix_of_another_type_is_an_error(machine: Any, prefix: Any) -> None:
-    with pytest.raises(TypeError, match=r"first parts of a tuple|cannot be a key"):
+    with pytest.raises(TypeError, match=r"first parts of a tuple|cannot be a key|only tuple keys"):
         machine().items.keys(prefix=prefix)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 
 import pytest
 import trio
@@ -198,3 +199,21 @@ def test_closed_client_ends_its_mirror():
             users.current(math.inf)
 
     run(test)
+
+
+@pytest.mark.costly
+@tercet.simulate(members=1, clients=1, machines=[Flags], faults="none", seeds=1)
+async def test_only_the_first_read_of_a_blocking_mirror_waits_in_an_outage(world):
+    def program():
+        with tercet.connect_sync(timeout=2) as db:
+            users = db.mirror(Flags.users)
+            started = time.monotonic()
+            assert users.age == math.inf
+            assert time.monotonic() - started < 0.1
+            assert all(isinstance(error_of(users.current), tercet.Unavailable) for _ in range(3))
+            assert 2 <= time.monotonic() - started < 2.5
+            with pytest.raises(tercet.Unavailable), db.mirror(Flags.users):
+                pytest.fail("the block has started without a copy")
+
+    with world.pause("n1"):
+        await world.clients[0].run(program)

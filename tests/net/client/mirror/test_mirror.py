@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 from datetime import timedelta
 
 import pytest
@@ -17,6 +18,7 @@ from tercet.sim.faults.operator import LOGIN, call_unary
 from tests.support.net.client.interruptions import restore_snapshot, save_snapshot
 from tests.support.net.client.mirror import Flags, error_of, metric, run
 from tests.support.net.client.spread import until
+from tests.support.net.client.spread_table import Jobs
 from tests.support.net.membership import enable_auth
 from tests.support.net.statemachine.jobs import Queue
 from tests.support.net.statemachine.operations import rename, send
@@ -49,6 +51,8 @@ def test_state_is_an_ordered_mapping_that_never_changes():
         assert (state.get(("c", 0)), state.get("odd", 7), len(state)) == (None, 7, 3)
         with pytest.raises(KeyError):
             state["c", 0]
+        with pytest.raises(TypeError, match=r"use dict\(state\)"):
+            pickle.dumps(state)
 
     run(test)
 
@@ -85,8 +89,11 @@ def test_invalid_use_is_rejected():
         for max_age in (None, "5", timedelta(seconds=5)):
             with pytest.raises(TypeError, match="a number of seconds"):
                 db.mirror(Flags.users, max_age=max_age)
-        with pytest.raises(TypeError, match="first parts of a tuple key"):
-            db.mirror(Flags.users, prefix="a")
+        for prefix in ("a", ["a"]):
+            with pytest.raises(TypeError, match=r"first parts of a tuple key, such as \('a',\)"):
+                db.mirror(Flags.users, prefix=prefix)
+        with pytest.raises(TypeError, match="only tuple keys have a prefix"):
+            db.mirror(Jobs.rows, prefix=1)
         users = db.mirror(Flags.users)
         with pytest.raises(RuntimeError, match="not open"):
             users.current()
@@ -213,7 +220,7 @@ def test_missing_state_machine_never_reads_as_empty():
 
 
 @pytest.mark.costly
-def test_revoked_permission_drops_the_copy_until_a_new_grant():
+def test_revoked_permission_drops_the_copy_until_a_new_grant(requests):
     async def grant(root, kind):
         permission = {"permType": kind, "key": b"machine/flags/", "range_end": b"machine/flags0"}
         request = rpc.AuthRoleGrantPermissionRequest(name="y", perm=permission)
@@ -240,8 +247,12 @@ def test_revoked_permission_drops_the_copy_until_a_new_grant():
                         assert ("secret", 0) not in users.current()
                         await trio.sleep(0.001)
                 assert (type(error), users.age) == (tercet.Rejected, math.inf)
+                await trio.sleep(20)
+                requests.clear()
+                await trio.sleep(20)
+                assert len(requests) <= 4
                 await grant(root, "READ")
-                await until(lambda: not error_of(users.current), 2)
+                await until(lambda: not error_of(users.current), 11)
                 assert len(users.current()) == 4
 
     run(test)
