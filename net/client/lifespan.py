@@ -6,13 +6,19 @@ So the worker sends itself the signal with which a service manager would stop it
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import signal
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import wraps
-from typing import Final, ParamSpec, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial, wraps
+from types import FrameType
+from typing import Any, Final, ParamSpec, TypeVar
+
+import trio
+
+from tercet.core.errors import OutcomeUnknown, Unavailable
 
 from .rpc.cluster_connector import MISMATCH_LISTENERS
 
@@ -20,6 +26,7 @@ P = ParamSpec("P")
 State = TypeVar("State")
 
 _LOGGER: Final = logging.getLogger("tercet.lifespan")
+_RETRY_SECONDS: Final = 1.0  # Fixed: only the pause between two attempts to start.
 
 
 def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, AbstractAsyncContextManager[State]]:
@@ -27,9 +34,13 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
 
     The process logs the cause and sends itself SIGTERM if a block around the ``yield`` raises an error while
     the server runs, or if a client that the function has opened raises ``ClusterMismatch``. The server then
-    shuts down as usual, and its supervisor can start a new worker. An outage has no such effect.
+    shuts down as usual, and its supervisor can start a new worker. Such a client raises that error only
+    after it has found no member of its cluster for its timeout.
 
-    Outside the main thread, as with ``TestClient``, the failure is only logged.
+    If the function raises ``Unavailable`` or ``OutcomeUnknown`` before its ``yield``, it runs again after a
+    second, until it succeeds or the process has received SIGINT or SIGTERM.
+
+    Both need a server that handles SIGTERM, in the main thread. Otherwise, as in a test, errors propagate.
 
     Example::
 
@@ -49,7 +60,8 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
         MISMATCH_LISTENERS.set(listeners)
         was_cancelled = False
         try:
-            async with open_blocks(*args, **kwargs) as state:
+            async with AsyncExitStack() as stack:
+                state = await worker.start(stack, partial(open_blocks, *args, **kwargs))
                 listeners.clear()  # a client that a task opens later may belong to another cluster
                 try:
                     yield state
@@ -71,8 +83,34 @@ class _Worker:
     """The process that runs a lifespan in the current thread."""
 
     def __init__(self) -> None:
-        self._owns_process = threading.current_thread() is threading.main_thread()
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        self._has_server = is_main_thread and callable(signal.getsignal(signal.SIGTERM))
         self._has_stopped = False
+
+    async def start(
+        self, stack: AsyncExitStack, open_blocks: Callable[[], AbstractAsyncContextManager[State]]
+    ) -> State:
+        """Enter the blocks, and retry during an outage: uvicorn stops all workers if one fails to start."""
+        if not self._has_server:
+            return await stack.enter_async_context(open_blocks())
+        sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
+        with _recording_signals() as received:
+            while True:
+                try:
+                    return await stack.enter_async_context(open_blocks())
+                except Exception as error:
+                    _, other_errors = ExceptionGroup("", [error]).split((Unavailable, OutcomeUnknown))
+                    if other_errors is not None:
+                        raise
+                    if not received:
+                        _LOGGER.warning("this worker cannot start yet, and retries: %r", error)
+                        await sleep(_RETRY_SECONDS)
+                    if signal.SIGTERM in received:
+                        # End as uvicorn does after a shutdown. The signal may be meant for this worker only.
+                        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+                        signal.raise_signal(signal.SIGTERM)
+                    if received:
+                        raise
 
     def stop(self, cause: Exception) -> None:
         """Request the end of the process, once. The client's thread may call this."""
@@ -80,5 +118,28 @@ class _Worker:
             return
         self._has_stopped = True
         _LOGGER.error("this worker must stop: %s", cause, exc_info=cause)
-        if self._owns_process:
+        if self._has_server:
             signal.raise_signal(signal.SIGTERM)
+
+
+@contextmanager
+def _recording_signals() -> Iterator[list[int]]:
+    """Yield the stop signals that arrive during the body. A server acts on them only after its startup."""
+    received: list[int] = []
+    handlers: dict[int, Any] = {
+        number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)
+    }
+
+    def record(number: int, frame: FrameType | None) -> None:
+        received.append(number)
+        handlers[number](number, frame)
+
+    for number, handler in handlers.items():
+        if callable(handler):
+            signal.signal(number, record)
+    try:
+        yield received
+    finally:
+        for number, handler in handlers.items():
+            if signal.getsignal(number) is record:  # the body may have installed its own
+                signal.signal(number, handler)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
+from math import inf
 from typing import Final
 
 import trio
@@ -37,6 +38,7 @@ from .identity import (
 )
 
 #: A client that is entered in this context passes each ``ClusterMismatch`` to these, on its Trio loop.
+#: It first dials for its timeout, because a load balancer may send only one connection to another cluster.
 MISMATCH_LISTENERS: Final = ContextVar[Sequence[Callable[[Exception], None]]]("mismatch_listeners")
 
 
@@ -64,6 +66,7 @@ class ClusterConnector(Connector):
         self._token = token
         self._on_restore = on_restore
         self._mismatch_listeners: Sequence[Callable[[Exception], None]] = ()
+        self._mismatch_since = inf  # on the monotonic clock; inf: none since the last accepted server
 
     def start(self, nursery: trio.Nursery) -> None:
         """See ``Connector``."""
@@ -85,6 +88,7 @@ class ClusterConnector(Connector):
         except BaseException:
             channel.close()
             raise
+        self._mismatch_since = inf
         return channel
 
     def _record_dial_error(self, url: str, error: OSError) -> None:
@@ -104,6 +108,10 @@ class ClusterConnector(Connector):
             url for url in urls if isinstance(self.endpoints.errors.get(url), OtherCluster)
         ]
         if 2 * len(urls_of_other_cluster) > len(urls):
+            now = self.world.clock.monotonic()
+            self._mismatch_since = min(self._mismatch_since, now)
+            if self._mismatch_listeners and now < self._mismatch_since + self.settings.request_timeout:
+                return
             error = ClusterMismatch(f"the cluster was restored or replaced: {self.endpoints.describe()}")
             for listener in self._mismatch_listeners:
                 listener(error)

@@ -6,23 +6,39 @@ import logging
 import signal
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 import tercet
+from tercet.net.client.rpc.identity import ClusterIdentity, OtherCluster
 
-from tests.support.net.client.interruptions import restore_snapshot, save_snapshot
+from tests.support.net.client.interruptions import disconnect, restore_snapshot, save_snapshot
 from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 @pytest.fixture
-def signals(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> list[int]:
+def handlers() -> dict[int, Any]:
+    """The signal handlers of a server that, like uvicorn, ignores a signal until its startup has ended."""
+    return dict.fromkeys((signal.SIGINT, signal.SIGTERM), lambda *_: None)
+
+
+@pytest.fixture
+def signals(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, handlers: dict[int, Any]
+) -> list[int]:
     """The signals that would have ended pytest. ``tests/e2e/test_fastapi.py`` has real ones."""
     caplog.set_level(logging.CRITICAL, "tercet.lifespan")  # a log record would read the real time
     raised: list[int] = []
-    recorder = SimpleNamespace(SIGTERM=signal.SIGTERM, raise_signal=raised.append)
+    recorder = SimpleNamespace(**vars(signal))
+    recorder.raise_signal = raised.append
+    recorder.getsignal = handlers.get
+    recorder.signal = handlers.__setitem__
     monkeypatch.setattr("tercet.net.client.lifespan.signal", recorder)
     return raised
 
@@ -46,7 +62,7 @@ async def serve_until_failure() -> None:
             await trio.sleep_forever()
 
 
-def test_only_a_mismatch_of_the_lifespans_own_client_stops_the_process(signals: list[int]) -> None:
+def test_only_a_lasting_mismatch_of_the_lifespans_own_client_stops_the_process(signals: list[int]) -> None:
     async def main(env: ClusterEnv) -> None:
         async with connected(env) as db, env.connect() as later:
             snapshot = await save_snapshot(db)
@@ -58,6 +74,8 @@ def test_only_a_mismatch_of_the_lifespans_own_client_stops_the_process(signals: 
             await trio.sleep(3)
             with pytest.raises(tercet.ClusterMismatch):
                 await later.get("a")
+            with pytest.raises(tercet.Unreachable, match="cluster"):
+                await db.get("a")
             assert signals == []
             for _ in range(2):
                 with pytest.raises(tercet.ClusterMismatch):
@@ -88,3 +106,74 @@ def test_failed_block_stops_the_process_only_from_the_main_thread(signals: list[
     assert signals == []
     trio.run(serve_until_failure)
     assert signals == [signal.SIGTERM]
+
+
+def test_failed_block_only_raises_without_a_server(signals: list[int], handlers: dict[int, Any]) -> None:
+    handlers[signal.SIGTERM] = signal.SIG_DFL
+    trio.run(serve_until_failure)
+    assert signals == []
+
+
+def test_single_redials_to_another_cluster_have_no_effect(signals: list[int]) -> None:
+    async def main(env: ClusterEnv) -> None:
+        async with connected(env) as db:
+            await db.put("a", "1")
+            for _ in range(2):
+                disconnect(env)
+                with patch.object(ClusterIdentity, "check", side_effect=[OtherCluster("other"), None]):
+                    assert await db.get("a") == "1"
+                await trio.sleep(10)
+
+    with_cluster(main)
+    assert signals == []
+
+
+@pytest.mark.parametrize(
+    ("error", "has_server", "attempts"),
+    [
+        (tercet.Unavailable(), True, 3),
+        (ExceptionGroup("", [tercet.OutcomeUnknown()]), True, 3),
+        (ExceptionGroup("", [tercet.Unavailable(), KeyError()]), True, 1),
+        (tercet.Rejected(), True, 1),
+        (tercet.Unavailable(), False, 1),
+    ],
+)
+def test_only_a_server_repeats_its_startup_and_only_in_an_outage(
+    signals: list[int], handlers: dict[int, Any], error: Exception, has_server: bool, attempts: int
+) -> None:
+    start = Mock(side_effect=[error, error, None])
+    if not has_server:
+        handlers[signal.SIGTERM] = signal.SIG_DFL
+    original_handlers = dict(handlers)
+
+    @tercet.lifespan
+    async def starting() -> AsyncIterator[None]:
+        yield start()
+
+    async def main() -> None:
+        with pytest.raises(type(error)) if attempts == 1 else nullcontext():
+            async with starting():
+                assert handlers == original_handlers
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert (start.call_count, signals, handlers) == (attempts, [], original_handlers)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_ends_the_attempts(signals: list[int], handlers: dict[int, Any], number: int) -> None:
+    server_handler = handlers[number] = Mock()
+
+    @tercet.lifespan
+    async def starting() -> AsyncIterator[None]:
+        handlers[number](number, None)
+        raise tercet.Unavailable
+        yield
+
+    async def main() -> None:
+        with pytest.raises(tercet.Unavailable):
+            async with starting():
+                pass
+
+    trio.run(main)
+    server_handler.assert_called_once()
+    assert signals == ([number] if number == signal.SIGTERM else [])
