@@ -25,8 +25,8 @@ class Call(Reply):
     """One in-flight RPC. Messages arrive in order; ``error`` is set if the call ended with a failure."""
 
     __slots__ = (
-        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "has_data", "is_retryable", "on_end",
-        "outgoing", "stream_id",
+        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "has_data", "is_retryable",
+        "on_checked", "on_end", "outgoing", "stream_id",
     )  # fmt: skip
 
     def __init__(self, channel: GrpcChannel, stream_id: int) -> None:
@@ -41,6 +41,8 @@ class Call(Reply):
         self.has_data = False  # a part of the response has arrived over the network
         self.error: TercetError | None = None
         self.on_end: Callable[[], None] | None = None  # called once, when the call ends
+        #: Called with a watch's call, every few seconds while ``MemberCheck`` finds its member healthy.
+        self.on_checked: Callable[[Call], None] | None = None
         #: The call has no reader, so the next message cancels it. Safe to set from a finalizer.
         self.abandoned = False
         #: The caller repeats the call after ``ConnectionLost``, so a silent connection need not wait for it.

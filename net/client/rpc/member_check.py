@@ -34,6 +34,8 @@ INTERVAL_FRACTION: Final = 0.5
 HEDGE_FRACTION: Final = 0.2
 #: The shortest lead of another member. After an election, all members respond at almost the same time.
 _LEAD_SECONDS_MIN: Final = 0.25  # Fixed: a shorter timeout lowers it.
+#: The shortest time between two calls of ``Call.on_checked``, each of which costs a message per watch.
+_REPORT_SECONDS_MIN: Final = 2.0  # Fixed: a late report ends no watch.
 #: The read has no token, and needs no permission: Tercet and etcd reject it only after they have caught up
 #: with the leader. ``MemberList`` would not do, because it is never linearizable in etcd 3.4.
 MEMBER_CHECK_KEY: Final = b"tercet/member-check"
@@ -85,6 +87,8 @@ class MemberCheck:
         self._ended_at = -inf
         self._latency = 0.0  # of its response, in seconds; 0 if it had none
         self._hedged_count = 0
+        self._reported_at = self._clock.monotonic()
+        self._random = connector.world.rng.stream("member-check")
 
     def on_waiting(self, call: Call) -> None:
         """Schedule a check for a new watch or long poll.
@@ -108,6 +112,26 @@ class MemberCheck:
         self._race.cancel()  # a slow member that serves is better than a move, which reloads each mirror
         if self._due_at < inf:
             self._due_at = self._clock.monotonic() + self._timeout * INTERVAL_FRACTION
+        self._report_served()
+
+    def is_late(self) -> bool:
+        """Return whether a check has been running for so long that it is normally hedged."""
+        return self._ended_at < self._started_at < self._clock.monotonic() - self._timeout * HEDGE_FRACTION
+
+    def spread(self) -> None:
+        """After a probe has selected the next endpoint, let a waiting client select any of the other ones."""
+        endpoints = self._connector.endpoints
+        if self.waiting_calls and len(endpoints) > 1:
+            endpoints.position += self._random.randrange(len(endpoints) - 1)
+
+    def _report_served(self) -> None:
+        """Let the watches advance their resume revisions, which a later move needs."""
+        if self._clock.monotonic() < self._reported_at + _REPORT_SECONDS_MIN:
+            return
+        self._reported_at = self._clock.monotonic()
+        for call in self.waiting_calls:
+            if call.on_checked is not None:
+                call.on_checked(call)
 
     def _schedule(self, due_at: float) -> None:
         if due_at >= self._due_at:
@@ -153,12 +177,14 @@ class MemberCheck:
         with suppress(NotProcessed):  # a connection at its stream limit cannot be checked
             await wait_until_served(self._connector.world, self._connection)
             self._latency = self._clock.monotonic() - self._started_at
+            self._report_served()
         race.cancel_scope.cancel()
 
     async def _hedge(self, hedge_after: float, race: trio.Nursery) -> None:
         """After ``hedge_after`` seconds, add one endpoint after another to ``race``.
 
-        The last one is the member's own, which may be a load balancer or a name with several addresses.
+        Their order is random, so that the clients of a member spread over the others. The last one is the
+        member's own, which may be a load balancer or a name with several addresses.
         """
         await self._clock.sleep(hedge_after)
         try:
@@ -169,9 +195,10 @@ class MemberCheck:
         count = len(self._connector.endpoints)
         skipped = self._hedged_count * count  # whole laps, so that each check dials other addresses
         self._hedged_count += 1
+        others = self._random.sample(range(1, count), count - 1)
         try:
-            for offset in range(skipped + 1, skipped + count + 1):
-                race.start_soon(self._try_endpoint, offset, lead, echo, race)
+            for offset in (*others, count):
+                race.start_soon(self._try_endpoint, skipped + offset, lead, echo, race)
                 await self._clock.sleep(1.5 * lead)  # a healthy member wins before the next dial
             await trio.sleep_forever()
         finally:
@@ -193,11 +220,18 @@ class MemberCheck:
                 await self._clock.sleep(lead)
             await trio.lowlevel.checkpoint_if_cancelled()  # two endpoints may be ahead at the same time
 
+        count = len(self._connector.endpoints)
+        # A load balancer may choose the same member again, so an attempt on the own endpoint has a deadline.
+        seconds = inf if offset % count else 3 * lead
         while True:
-            with suppress(OSError, NotProcessed):
+            with self._clock.timeout(seconds) as attempt, suppress(OSError, NotProcessed):
                 await self._connector.replace(self._connection, offset, wait_until_ahead)
                 break
-            await self._clock.sleep(2 * lead)
+            if attempt.cancelled_caught:
+                seconds *= 2
+                offset += count  # the next address of a name
+            else:
+                await self._clock.sleep(2 * lead)
         self._connection.move_retryable_calls()
         race.cancel_scope.cancel()
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Final, NoReturn
 
@@ -35,10 +36,12 @@ from .values import Event, KeyValue, WatchBatch, event_of
 
 PATH = "/etcdserverpb.Watch/Watch"
 RETRY_SECONDS = 0.1
-#: An idle watch with ``track_progress`` requests a progress notification at this interval.
+#: An idle watch with ``track_progress`` requests a progress notification at this interval, and also after
+#: the checks of its member, which need no reader.
 PROGRESS_SECONDS: Final = 5.0  # Fixed: a late notification ends no watch.
 #: The start of the reason with which a member rejects a watch if it has no quorum to check the token.
 _UNAVAILABLE: Final = "rpc error: code = Unavailable "
+_PROGRESS_REQUEST: Final = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 _RENEWALS_MAX = 5  # token renewals before an auth error is raised
 
 
@@ -53,6 +56,14 @@ def orders_requested_progress(version: str) -> bool:
         return False
     release = tuple(map(int, numbers.groups()))
     return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)
+
+
+def _request_ordered_progress(status_call: Call | None, call: Call) -> None:
+    """Request progress on ``call`` if its member's version passes ``orders_requested_progress``."""
+    if status_call is None or not status_call.messages:
+        return
+    if orders_requested_progress(rpc.StatusResponse.FromString(status_call.messages[0]).version):
+        call.send(_PROGRESS_REQUEST)
 
 
 def _lacks_quorum(response: rpc.WatchResponse) -> bool:
@@ -169,12 +180,8 @@ class Watch:
 
     async def request_progress(self) -> None:
         """Request a progress notification, a batch without events; see ``orders_requested_progress``."""
-        self._request_progress()
-
-    def _request_progress(self) -> None:
         if self._call is not None:
-            request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-            self._call.send(request.SerializeToString())
+            self._call.send(_PROGRESS_REQUEST)
 
     async def _next_message(self, call: Call) -> bytes | None:
         """Return the stream's next message, or None at its end. Request progress while it is idle.
@@ -188,19 +195,11 @@ class Watch:
         while not call.messages and self._next_progress_request_at < inf:
             with clock.timeout(self._next_progress_request_at - clock.monotonic()) as idle:
                 message = await call.receive()
+            self._next_progress_request_at = clock.monotonic() + PROGRESS_SECONDS
             if not idle.cancelled_caught:
                 return message
-            self._next_progress_request_at = clock.monotonic() + PROGRESS_SECONDS
-            if self._may_request_progress():
-                self._request_progress()
+            _request_ordered_progress(self._status_call, call)
         return await call.receive()
-
-    def _may_request_progress(self) -> bool:
-        """Return whether the member has reported a version that passes ``orders_requested_progress``."""
-        if self._status_call is None or not self._status_call.messages:
-            return False
-        status = rpc.StatusResponse.FromString(self._status_call.messages[0])
-        return orders_requested_progress(status.version)
 
     async def _reconnect(self) -> None:
         """Close the stream and pause before reconnecting.
@@ -357,7 +356,8 @@ class Watch:
         self._backoff.reset()
         if not self.next_revision:
             self.next_revision = self._replay_from = revision + 1
-        if self._track_progress:
+        if self._track_progress and self._call is not None:
+            self._call.on_checked = partial(_request_ordered_progress, self._status_call)
             self._next_progress_request_at = self._client.world.clock.monotonic() + PROGRESS_SECONDS
         if revision >= self._seen_revision:
             # A revision counts as seen only if the member has it and the watch has no more events to

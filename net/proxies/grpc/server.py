@@ -9,7 +9,7 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient, open_client
-from tercet.net.client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
+from tercet.net.client.rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from tercet.net.client.rpc.identity import ClusterIdentity
 from tercet.net.server.http.connection import make_router_handler, only_http
 from tercet.net.server.limits import server_limits
@@ -23,7 +23,7 @@ from ...world import World
 from .http import ProxyHandler
 from .namespace import Namespace
 from .register import ProxyRegistry
-from .relay import Relay, RelayLimits
+from .relay import CONNECT_SECONDS, Relay, RelayLimits
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +85,8 @@ async def run_proxy(
                 world,
                 config.endpoints,
                 tls=config.tls,
-                keepalive=config.keepalive,
+                request_timeout=CONNECT_SECONDS,
+                keepalive=replace(config.keepalive, probe=CONNECT_SECONDS * PROBE_FRACTION),
                 identity=identity,
                 on_unreachable=lambda causes: world.probe.log("warn", causes),
             ) as client,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import patch as patch_with_mock
 
 import pytest
 import trio
@@ -15,7 +16,10 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.connector import Connector
+from tercet.net.config.member_config import MemberConfig
+from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.replica.requests import Requests
+from tercet.net.world import CURRENT_WORLD
 from tercet.sim.faults.operator import LOGIN, call_unary
 
 from tests.support.net.membership import enable_auth
@@ -103,7 +107,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
 def losing_reads() -> Iterator[None]:
     """Let no member ever serve the linearizable reads that arrive during the body."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Requests, "read_index", lambda *_: None)
+        patch.setattr(Requests, "read_index", lambda *_, **__: None)
         yield
 
 
@@ -294,7 +298,7 @@ def test_client_stays_and_stops_dialing_if_all_members_are_slow(run: Run, delay:
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(Requests, "read_index", lambda *args: nursery.start_soon(read_later, *args))
                 await trio.sleep(8 * TIMEOUT)
-            assert 1 <= len(setting.dials) <= 3
+            assert 1 <= len(setting.dials) <= 4
 
     run(test)
 
@@ -307,7 +311,9 @@ def test_client_stays_and_dials_rarely_while_no_endpoint_serves(run: Run, has_on
         async with setting.watching(*names):
             with losing_reads():
                 await trio.sleep(8 * TIMEOUT)
-            assert 1 <= len(setting.dials) <= 3 * len(names)
+            assert (
+                1 <= len(setting.dials) <= 3 * (len(names) + 2)
+            )  # each check redials the own endpoint twice
 
     run(test)
 
@@ -354,5 +360,110 @@ def test_large_event_on_a_narrow_link_is_not_restarted(run: Run) -> None:
             await other.put("large", "x" * 300_000)
         with trio.fail_after(15):
             await received.wait()
+
+    run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_watch_with_a_busy_reader_survives_a_compaction_and_a_move(run: Run, is_confirmed: bool) -> None:
+    async def test(setting: Setting) -> None:
+        async with (
+            setting.connect() as db,
+            setting.connect(setting.names[2]) as other,
+            db.watch("a") as events,
+        ):
+            await other.put("b", "1")
+            revision = await other.put("b", "2")
+            for _ in range(8):
+                await trio.sleep(TIMEOUT / 4)
+                if is_confirmed:  # as by a mirror, so that no check runs
+                    (await rpc_client_of(db).connection()).confirm_member()
+            await rpc_client_of(other).compact(revision)
+            setting.world.pause(setting.names[0])
+            await other.put("a", "1")
+            assert (await anext(events)).value == "1"
+
+    run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("waiter", [wait_for_event, wait_for_ring])
+def test_proxy_leaves_a_frozen_member(run: Run, waiter: Callable[[tercet.Client], Awaitable[None]]) -> None:
+    async def test(setting: Setting) -> None:
+        config = ProxyConfig(
+            endpoints=tuple(f"{name}:2379" for name in setting.names),
+            front=MemberConfig(listen_client_urls=("http://0.0.0.0:2379",)),
+        )
+        setting.world.host("proxy").start(lambda: run_proxy(CURRENT_WORLD.get(), config))
+        async with setting.connect("proxy") as db, setting.connect(setting.names[2]) as other:
+            with trio.fail_after(8):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(waiter, db)
+                    await trio.sleep(1)
+                    setting.world.pause(setting.names[0])
+                    await other.put("a", "1")
+                    await other.call(Bell.ring)
+
+    run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("fault", ["no-appends", "pause"])
+def test_client_redials_a_balancer_that_has_chosen_the_same_member(run: Run, fault: str) -> None:
+    async def test(setting: Setting) -> None:
+        backends = [setting.names[0], *setting.names]
+        connect = Connector._connect
+
+        async def balance(connector: Connector, _: str, authority: str, lap: int) -> GrpcConnection:
+            return await connect(connector, f"{backends.pop(0)}:2379", authority, lap)
+
+        async with setting.connect(setting.names[2]) as other:
+            await other.get("a")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(Connector, "_connect", balance)
+                async with setting.connect("balancer") as db, db.watch("a") as events:
+                    setting.world.inflict(fault, setting.names[0])
+                    await other.put("a", "1")
+                    with trio.fail_after(1.5 * TIMEOUT):
+                        await anext(events)
+
+    run(test)
+
+
+@pytest.mark.costly
+def test_idle_long_poll_queries_the_leader_only_while_a_check_is_late(run: Run) -> None:
+    async def test(setting: Setting) -> None:
+        query = GrpcConnection._query_leader
+        with patch_with_mock.object(GrpcConnection, "_query_leader", autospec=True, side_effect=query) as spy:
+            async with setting.connect() as db, trio.open_nursery() as nursery:
+                nursery.start_soon(wait_for_ring, db)
+                await trio.sleep(3 * TIMEOUT)
+                assert not spy.called
+                with losing_reads():
+                    await trio.sleep(2 * TIMEOUT)
+                assert spy.called
+                nursery.cancel_scope.cancel()
+
+    run(test)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("waiter", [wait_for_event, wait_for_ring])
+def test_clients_of_a_frozen_member_spread_over_the_others(
+    run: Run, waiter: Callable[[tercet.Client], Awaitable[None]]
+) -> None:
+    async def test(setting: Setting) -> None:
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(setting.connect()) for _ in range(8)]
+            async with trio.open_nursery() as nursery:
+                for db in clients:
+                    nursery.start_soon(waiter, db)
+                await trio.sleep(0.1)
+                setting.world.pause(setting.names[0])
+                await trio.sleep(TIMEOUT)
+                urls = {rpc_client_of(db).connector.endpoints.selected.url for db in clients}
+                assert urls == {f"{name}:2379" for name in setting.names[1:]}
+                nursery.cancel_scope.cancel()
 
     run(test)
