@@ -100,7 +100,7 @@ class KeyCodec:
             error_class = TypeError if isinstance(problem, TypeError) else ValueError
             raise error_class(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
-    def prefix_range(self, prefix: tuple[Any, ...]) -> tuple[bytes, bytes]:
+    def prefix_range(self, prefix: object) -> tuple[bytes, bytes]:
         """Return the start and the stop of the keys that begin with these parts; see ``encode_bound``."""
         if not isinstance(prefix, tuple):
             if self._is_simple_type:
