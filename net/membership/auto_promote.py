@@ -191,7 +191,7 @@ class AutoPromoter:
 
     def _check_lag(self) -> None:
         """Raise ``_Unhealthy`` if this member is unfit, or lacks entries that are an election timeout old."""
-        if problem := self._replica.fitness.problem:
+        if problem := self._replica.fitness.verdict.problem:
             raise _Unhealthy(f"this member {problem}")
         polled_at, commit_index = self._commit_samples[0]
         is_old_enough = self._clock.monotonic() - polled_at >= self._election_timeout

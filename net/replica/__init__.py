@@ -6,6 +6,7 @@ Start with these modules:
 - ``replica``: ``Replica``, the status that the loop writes and all other components read.
 - ``requests``: proposals and reads, from their admission to their result or their timeout.
 - ``inbox``: the messages of peers and the events of drivers, until the loop takes them.
+- ``fitness``: the verdict on whether this member completes its work.
 
 This package knows nothing of RPCs or sockets. Services belong in ``server``, and connections in ``peers``.
 """

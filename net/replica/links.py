@@ -1,4 +1,4 @@
-"""The state of a member's outgoing connections. Only ``net.peers.transport`` writes it."""
+"""The state of a member's connections to its peers. Only ``net.peers`` writes it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Links:
 
     #: When each connected peer has connected, by member ID.
     connected_at: dict[int, float] = field(default_factory=dict)
-    #: When a peer last reported that it is still receiving a large message (``net.peers.pings``).
+    #: When a large message was last known to be still arriving, here or at a peer (``net.peers.pings``).
     slow_transfer_at: float = -inf
     #: How often the main connection to the leader has timed out while the priority connection worked.
     blocked_count: int = 0

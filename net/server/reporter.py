@@ -14,8 +14,8 @@ from tercet.core.wire.proto import cluster_health_pb2 as rpc
 from ..background.apply_version import supported_up_to
 from ..common.cluster_health import describe_alarm
 from ..config.member_config import MemberConfig
-from ..replica.fitness import Problem
 from ..replica.reports import BASIC, REPORT_METHOD, ReportQuery, gather_reports
+from ..replica.verdict import Problem
 from ..storage.quota import DEFAULT_QUOTA_BYTES
 from ..storage.scrub import is_overdue, scrub_interval
 from ..telemetry.metrics import Histogram, histogram_of
@@ -68,7 +68,7 @@ class Reporter:
         """Return this member's report. The basic fields need no login on the peer port, and must be cheap."""
         replica = self._replica
         fitness = replica.fitness
-        problem = fitness.problem
+        problem = fitness.verdict.problem
         if problem is None and replica.leader_id and not self._parts.gate.is_open:
             problem = Problem.BEHIND
         return rpc.MemberReport(
@@ -84,7 +84,7 @@ class Reporter:
             problem=problem or "",
             warning=self._warning(),
             is_damaged=bool(replica.integrity.damage),
-            is_cluster_full=replica.is_leader and fitness.is_cluster_full,
+            is_cluster_full=replica.is_leader and fitness.verdict.is_cluster_full,
             silent=fitness.pace.silent(replica.state),
             lagging=fitness.pace.lagging(replica.state),
             is_commit_stalled=fitness.pace.is_commit_stalled(replica.state),

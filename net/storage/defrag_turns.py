@@ -159,6 +159,6 @@ class DefragTurns:
         """Return whether this member soon has applied the entry at ``index`` and is fit."""
         replica = self._replica
         with self._clock.timeout(replica.limits.request_timeout * _CATCH_UP_SHARE) as scope:
-            while replica.applied_index < index or replica.fitness.problem:
+            while replica.applied_index < index or replica.fitness.verdict.problem:
                 await self._clock.sleep(_POLL_SECONDS)
         return not scope.cancelled_caught

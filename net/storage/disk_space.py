@@ -15,8 +15,9 @@ from math import inf
 from typing import Final
 
 from ..common.safeguards import Safeguard
-from ..replica.fitness import NEAR_FULL_BYTES, Problem
+from ..replica.fitness import NEAR_FULL_BYTES
 from ..replica.replica import Replica
+from ..replica.verdict import Problem
 from ..telemetry.metrics import Sample
 from ..world import DiskSpace, World
 
@@ -111,10 +112,10 @@ class SpaceMonitor:
         room = self.room()
         cleanup_room = min(self._backend_room(for_cleanup=True), self._room_at_measurement)
         # A member at its limit would otherwise pause and resume with every write, and so would its successor.
-        if replica.fitness.problem is Problem.NO_SPACE and self.backend_space is not None:
+        if replica.fitness.verdict.problem is Problem.NO_SPACE and self.backend_space is not None:
             margin = _reserve(self.backend_space) // _RESUME_DIVISOR
             room -= margin
-            if replica.fitness.is_paused:
+            if replica.fitness.verdict.is_paused:
                 cleanup_room -= margin
         spare_bytes = [inf]
         if self.backend_space is not None:

@@ -79,7 +79,7 @@ class Quota:
         self._admitted_bytes = 0
         self._size = self._counted_bytes()
         is_near_quota = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
-        self.near_limit = is_near_quota or self.has_alarm() or self._member.fitness.is_cluster_full
+        self.near_limit = is_near_quota or self.has_alarm() or self._member.fitness.verdict.is_cluster_full
 
     def has_alarm(self) -> bool:
         """Return whether any member's NOSPACE alarm is active, as of the last applied entry."""
@@ -101,7 +101,7 @@ class Quota:
         If it exceeds the quota, the alarm is raised first. Requests with zero cost always pass, so that space
         can be freed.
         """
-        if cost and self._member.fitness.is_cluster_full:
+        if cost and self._member.fitness.verdict.is_cluster_full:
             on_rejected(rpc_errors.NO_SPACE)
             return True
         if not self.near_limit or cost == 0 or cost < self.room():
@@ -135,7 +135,7 @@ class Quota:
         """Return the bytes that one request may take on this member's disks; 0 if the cluster is full."""
         fitness = self._member.fitness
         # It may use the reserve. Otherwise a leader with little room would reject it, but never become unfit.
-        return 0 if fitness.is_cluster_full else max(fitness.reserve_room_bytes, 0)
+        return 0 if fitness.verdict.is_cluster_full else max(fitness.reserve_room_bytes, 0)
 
     def count(self, cost: int) -> None:
         """Count bytes that the caller has admitted."""
@@ -144,7 +144,7 @@ class Quota:
     def admit_v2(self, size: int) -> bool:
         """Return whether a v2 write of ``size`` bytes fits into the v2 API's share; if so, count it."""
         # The alarm does not reject v2 entries.
-        if self.has_alarm() or self._member.fitness.is_cluster_full:
+        if self.has_alarm() or self._member.fitness.verdict.is_cluster_full:
             return False
         cost = _RECORD_COST + 2 * size  # the node and its event
         _, committed_bytes = self._database_size()

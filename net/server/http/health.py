@@ -18,9 +18,9 @@ from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.common.tasks import in_background
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.replica.fitness import Problem
 from tercet.net.replica.future import wait_for
 from tercet.net.replica.replica import Replica
+from tercet.net.replica.verdict import Problem
 from tercet.net.world import World
 
 from ...replica.startup_gate import StartupGate
@@ -69,7 +69,7 @@ class HealthChecks:
                 return f"ALARM {name}"
         if serializable:
             return ""
-        if self._replica.fitness.is_cluster_full and "NOSPACE" not in excluded:
+        if self._replica.fitness.verdict.is_cluster_full and "NOSPACE" not in excluded:
             return "NOSPACE: no quorum has disk space"
         if reason := self._unfitness(world):
             return f"UNFIT: {reason}"
@@ -108,12 +108,12 @@ class HealthChecks:
         return ""  # serializable_read: passes whenever the event loop is running
 
     def _unfitness(self, world: World) -> str:
-        fitness = self._replica.fitness
+        verdict = self._replica.fitness.verdict
         # If a load balancer removed all members of a full cluster, no client could read or delete keys.
-        is_needed = fitness.problem is Problem.NO_SPACE and fitness.is_cluster_full and not fitness.is_paused
-        if fitness.problem is None or is_needed or not Safeguard.FITNESS_CHECK.is_enabled(world.environment):
+        is_needed = verdict.problem is Problem.NO_SPACE and verdict.is_cluster_full and not verdict.is_paused
+        if verdict.problem is None or is_needed or not Safeguard.FITNESS_CHECK.is_enabled(world.environment):
             return ""
-        return f"this member {fitness.problem}"
+        return f"this member {verdict.problem}"
 
     async def linearizable_read(self, world: World) -> str:
         """Check that ReadIndex succeeds.

@@ -127,7 +127,7 @@ class Router:
     def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
         """Call ``done`` once. The deadline of ``call`` is capped by the request timeout."""
         client = call.client
-        if self._replica.fitness.rejects_requests:  # this member would not apply the request's entry
+        if self._replica.fitness.verdict.rejects_requests:  # this member would not apply the request's entry
             done(rpc_errors.PAUSED)
             return
         if not self._request_bytes.admits(client, QUEUED_BYTES_MAX, request.size):
@@ -232,6 +232,8 @@ class Router:
     async def _forward(self, leader_id: int, batch: list[_Waiting]) -> None:
         """Send requests to the leader in one call. Each gets an outcome, which is STOPPED on cancellation."""
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
+        writes = self._replica.requests.pending
+        sequence = writes.count_attempt()
         try:
             now = self._clock.monotonic()
             payload = msgspec.msgpack.encode([(waiting.request, waiting.deadline - now) for waiting in batch])
@@ -239,8 +241,11 @@ class Router:
                 leader_id, _METHOD, payload, self._replica.limits.request_timeout
             )
             decoded = decode_outcomes(encoded_responses)
-            if any(response is not None for response, _ in decoded.outcomes):
+            has_result = any(response is not None for response, _ in decoded.outcomes)
+            if has_result:
                 await self._wait_until_applied(decoded.applied_index, len(encoded_responses))
+            is_awaited = any(not waiting.call.responded for waiting in batch)
+            writes.count_finished(sequence, is_timely=has_result and is_awaited)
             outcomes = [response or _rpc_error(error) for response, error in decoded.outcomes]
         except RpcError as error:
             outcomes = [error] * len(batch)

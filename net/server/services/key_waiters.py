@@ -78,7 +78,7 @@ class KeyWaiters:
     def _require_serving(self) -> None:
         if self._stopped:
             raise rpc_errors.STOPPED.fresh()
-        if self._replica.fitness.is_out_of_service:
+        if self._replica.fitness.verdict.is_out_of_service:
             raise rpc_errors.UNFIT_WAIT.fresh()
 
     async def events(self, start: bytes, end: bytes | None, revision: int) -> tuple[list[Event], int]:

@@ -91,7 +91,7 @@ class LeaseService:
     def _require_fit(self) -> None:
         # A client of only this member could not use a lock, release it or see its turn. It would block the
         # other contenders until an operator has repaired the member.
-        if self._replica.fitness.is_out_of_service:
+        if self._replica.fitness.verdict.is_out_of_service:
             raise rpc_errors.UNFIT.fresh()
 
     def _unused_id(self) -> int:

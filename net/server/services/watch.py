@@ -178,7 +178,7 @@ class WatchService:
                 self._leaderless_checks = 0
             else:
                 self._leaderless_checks += 1
-            if self.member.fitness.is_out_of_service:
+            if self.member.fitness.verdict.is_out_of_service:
                 # A waiter for a lock would miss its turn, and block all later ones, because it renews its
                 # lease through another member. The mutex of etcd's Go client does not require a leader.
                 for stream in list(self._streams):

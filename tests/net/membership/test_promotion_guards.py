@@ -18,6 +18,7 @@ from tercet.core.members import Members, MemberView
 from tercet.core.wire.proto.cluster_health_pb2 import ReportsResponse
 from tercet.net.common.tasks import in_background
 from tercet.net.membership.auto_promote import AutoPromoter
+from tercet.net.replica.verdict import FIT, Problem, Verdict
 from tercet.net.world import World
 
 from tests.support.simulated_host import run_in_world
@@ -44,7 +45,7 @@ class Script:
         self.member_id = LEARNER
         self.is_learner = True
         self.applied_index = 5
-        self.fitness = SimpleNamespace(problem="")
+        self.fitness = SimpleNamespace(verdict=FIT)
         self.machine = SimpleNamespace(members=members_with(VOTERS))
         self.requests = SimpleNamespace(read_index=lambda done: done(None))
         self.commit_index = 5  # of the voters
@@ -119,7 +120,7 @@ def seconds_until_promotion(part: str, name: str, value: object, *, start: float
 
 #: Each is the ``part``, the ``name`` and the ``value``.
 ILLNESSES = {
-    "it is unfit": ("fitness", "problem", "has a full disk"),
+    "it is unfit": ("fitness", "verdict", Verdict(problem=Problem.NO_SPACE)),
     "it lags": ("", "commit_index", 6),
     "it does not reach a voter": ("", "missing_links", {(LEARNER, 3)}),
     "a voter does not reach it": ("", "missing_links", {(3, LEARNER)}),

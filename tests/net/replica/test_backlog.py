@@ -93,7 +93,7 @@ def test_follower_with_a_stalled_backend_pauses_and_catches_up(retention_bytes: 
                 await write(cluster, leader, 6)
                 await sim.sleep(0.5)
             assert LIMIT // 2 < unsaved_log_bytes(cluster, slow) < BOUND
-            assert cluster.replicas[slow].fitness.is_paused
+            assert cluster.replicas[slow].fitness.verdict.is_paused
             log = cluster.replicas[leader].state.log
             assert (log.last_index - log.base_index) * VALUE < retention_bytes
             assert not cluster.parts[leader].committer._retention._tracked  # no snapshot is sent yet

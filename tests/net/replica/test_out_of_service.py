@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 
 import pytest
@@ -199,5 +199,66 @@ def test_no_lease_is_lost_if_all_members_are_slow(kind: str, amount: int) -> Non
             await run.write_for(30, "small")
         await trio.sleep(15)
         assert [holder.history for holder in holders] == [["acquired"], [], []]
+
+    simulate(test)
+
+
+class Notes(tercet.StateMachine):
+    text: str = ""
+
+    @tercet.command
+    def write(self, text: str) -> None:
+        self.text = text
+
+
+def test_commands_that_time_out_move_the_leadership_from_a_narrow_leader() -> None:
+    async def write(follower: str) -> None:
+        async with tercet.connect(f"{follower}:2379") as db:
+            while True:
+                with suppress(tercet.TercetError):
+                    await db.call(Notes.write, "x" * 60_000)
+                    succeeded.set()
+
+    async def main(world: tercet.SimulatedWorld) -> None:
+        await trio.sleep(3)
+        leader = await world.wait_for_leader()
+        world.inflict("bandwidth", leader, amount=5)
+        world.host("app").start(write, next(name for name in world.members if name != leader))
+        with trio.fail_after(45):
+            await succeeded.wait()
+        assert world.leader != leader
+
+    succeeded = trio.Event()
+    tercet.SimulatedWorld(1, members=3, machines=[Notes]).run(main)
+
+
+def test_burst_costs_no_lease_on_a_follower_that_is_still_receiving_it() -> None:
+    async def test(run: Run) -> None:
+        async with tercet.connect(f"{run.followers[0]}:2379") as db, db.lease(ttl=3):
+            run.world.inflict("bandwidth", run.followers[0], amount=20)
+            await run.db.put("input", "x" * 240_000)
+            await trio.sleep(16)
+
+    simulate(test)
+
+
+@pytest.mark.parametrize(("client_count", "transfers"), [(1, 1), (3, 0)])
+def test_overload_of_all_members_costs_no_lease(client_count: int, transfers: int) -> None:
+    async def test(run: Run) -> None:
+        leaders = [run.world.leader]
+        names = [*run.followers, leaders[0]][:client_count]
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(tercet.connect(f"{name}:2379")) for name in names]
+            for db in clients:
+                await stack.enter_async_context(db.lease(ttl=3))
+            for name in run.world.members:
+                run.world.inflict("overload", name)
+            for _ in range(20):
+                await trio.sleep(0.5)
+                for db in clients:
+                    with trio.move_on_after(0.2), pytest.raises(tercet.TercetError):
+                        await db.put("key", "value")
+                leaders.append(await run.world.wait_for_leader())
+        assert len(set(leaders)) == 1 + transfers
 
     simulate(test)

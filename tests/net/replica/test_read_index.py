@@ -60,9 +60,12 @@ def test_rounds_continue_without_reads_until_one_is_confirmed() -> None:
     reads.queue.sweep(RETRY_SECONDS, rpc_errors.TIMEOUT)
     assert reads.queue.should_start_round
     second = reads.queue.start_round(now=RETRY_SECONDS)
-    assert reads.queue.unconfirmed_context == first
+    assert reads.queue.counters[1] < first
+    reads.queue.leader_changed()
+    assert reads.queue.should_start_round
     reads.respond(second)
-    assert not reads.queue.unconfirmed_context and not reads.queue.should_start_round
+    assert reads.queue.counters == (second, second)
+    assert not reads.queue.should_start_round
 
 
 def test_read_times_out_while_its_round_is_in_flight() -> None:

@@ -11,8 +11,8 @@ import trio
 
 from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import TIMEOUT
-from tercet.net.replica.fitness import Problem
 from tercet.net.replica.replica import Replica
+from tercet.net.replica.verdict import Problem
 from tercet.net.server.http.parser import BODY_BYTES_MAX, ProtocolError, RequestParser
 
 from tests.support.net.server.http_harness import Methods, http_replica

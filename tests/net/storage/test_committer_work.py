@@ -16,7 +16,7 @@ from tercet.core.errors import Corruption
 from tercet.core.machine import Alarm, Command
 from tercet.core.mvcc.chunks import DATA_BUCKET
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.replica.fitness import Problem
+from tercet.net.replica.verdict import Problem, Verdict
 from tercet.net.storage import committer as committer_module
 from tercet.net.storage import record_chunks
 from tercet.net.storage.committer import (
@@ -215,7 +215,7 @@ def test_physical_compaction_is_paced_and_waits_for_its_commit_only_without_spac
         committer = bench.committer
         await write_history(bench)
         await start(bench)
-        bench.replica.fitness.problem = problem
+        bench.replica.fitness.verdict = Verdict(problem=problem)
         bench.machine.alarms = tuple(Alarm(1, kind) for kind in alarms)
         await bench.compact()
         assert committer.is_compacting()

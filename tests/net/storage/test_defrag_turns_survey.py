@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from tercet.core import rpc_errors
 from tercet.core.members import MemberView
 from tercet.net.connections.channel import Identity
-from tercet.net.replica.fitness import Problem
+from tercet.net.replica.verdict import Problem, Verdict
 from tercet.net.storage.defrag_turns import DefragTurns
 
 from tests.support.net.idle_replica import (
@@ -129,5 +129,5 @@ async def test_member_is_busy_while_it_recovers_from_its_defragmentation(
 ) -> None:
     members[3].has_just_finished = has_just_finished
     members[3].replica.applier.applied_index -= lag
-    members[3].replica.fitness.problem = problem
+    members[3].replica.fitness.verdict = Verdict(problem=problem)
     assert await members[2].turns.is_next() != bool(has_just_finished and (lag or problem))

@@ -17,7 +17,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.state_machines import call_machine
 from tercet.net.common.cluster_health import State
-from tercet.net.replica.fitness import Problem
+from tercet.net.replica.verdict import Problem
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command
@@ -80,7 +80,7 @@ async def compact(client: RpcClient) -> None:
 def is_full(cluster: Cluster, name: str = "n1") -> bool:
     replica = cluster.replicas[name]
     assert not replica.alarms
-    return replica.fitness.problem is Problem.NO_SPACE
+    return replica.fitness.verdict.problem is Problem.NO_SPACE
 
 
 def leave_little_space(sim: SimWorld, name: str) -> None:
@@ -229,7 +229,7 @@ def test_full_member_that_is_needed_catches_up_only_if_that_fits(missed_puts: in
                 await client.put(b"key%d" % number, bytes(10_000))
             cluster.shut_down(*set(cluster.names) - {full, leader})
             await sim.sleep(10)
-            assert cluster.replicas[full].fitness.is_paused == bool(missed_puts)
+            assert cluster.replicas[full].fitness.verdict.is_paused == bool(missed_puts)
             if missed_puts:
                 return_space(sim, full)
             assert (await client.delete(b"key")).deleted == 1
@@ -247,7 +247,7 @@ def test_leader_stays_if_all_disks_fill_together(seed: int) -> None:
         for name in cluster.names:
             leave_little_space(sim, name)
         await sim.sleep(3)
-        assert cluster.replicas["n1"].fitness.is_cluster_full
+        assert cluster.replicas["n1"].fitness.verdict.is_cluster_full
         assert cluster.replicas["n1"].term == term
 
     in_cluster(test, members=5, seed=seed, wal_segment_bytes=_SEGMENT_BYTES)

@@ -13,7 +13,8 @@ import trio
 from trio.testing import MockClock
 
 from tercet.net.common.safeguards import VARIABLE, Safeguard
-from tercet.net.replica.fitness import NEAR_FULL_BYTES, Problem
+from tercet.net.replica.fitness import NEAR_FULL_BYTES
+from tercet.net.replica.verdict import Problem, Verdict
 from tercet.net.storage.disk_space import SpaceMonitor
 from tercet.net.world import DiskSpace
 
@@ -62,8 +63,7 @@ async def test_room_for_writes_for_cleanup_and_within_the_reserve(
     rooms: tuple[float, ...],
 ) -> None:
     member = Member(data_free, wal_free)
-    member.replica.fitness.problem = problem
-    member.replica.fitness.is_paused = is_paused
+    member.replica.fitness.verdict = Verdict(problem=problem, is_paused=is_paused)
     await member.monitor.measure()
     member.monitor.report_to(member.replica)
     member.world.environment[VARIABLE] = Safeguard.DISK_RESERVE

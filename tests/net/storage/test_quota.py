@@ -15,6 +15,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.channel import Identity
 from tercet.net.replica.pending import Done
+from tercet.net.replica.verdict import Verdict
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
 from tercet.net.world import World
 
@@ -162,7 +163,7 @@ def test_full_cluster_rejects_growth_without_an_alarm() -> None:
     for reserve_room_bytes, room in ((-5, 0), (5, 5)):
         member.replica.fitness.reserve_room_bytes = reserve_room_bytes
         assert quota.disk_room() == room
-    member.replica.fitness.is_cluster_full = True
+    member.replica.fitness.verdict = Verdict(is_cluster_full=True)
     quota.refresh()
     assert quota.near_limit and quota.disk_room() == 0
     assert not quota.admit_v2(1)

@@ -281,7 +281,7 @@ async def test_leader_whose_backup_finds_damage_hands_over_and_exits_with_advice
     damage(site, leader, "row")
     with pytest.raises(tercet.TercetError, match="is damaged"):
         await site.back_up(leader)
-    assert leader.is_running and site.raft_node(leader).fitness.problem is None
+    assert leader.is_running and site.raft_node(leader).fitness.verdict.problem is None
     await site.until(lambda: leader.has_exited, 20)
     assert isinstance(leader.error, tercet.MemberStopped) and "Start it again" in str(leader.error)
     assert not is_moved(site, leader)

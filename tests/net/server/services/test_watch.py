@@ -16,6 +16,7 @@ from tercet.core.mvcc.record import Event, encode_event, make_record
 from tercet.core.mvcc.store import Store
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.replica.verdict import Verdict
 from tercet.net.server.fanout import BATCH_SIZE
 from tercet.net.server.services import watch, watch_hub
 from tercet.net.server.services.watcher import EventEncoder, Watcher, queued_size
@@ -579,7 +580,7 @@ def test_streams_end_on_a_member_that_is_out_of_service() -> None:
         without_hasleader = harness.open(nursery, "Watch/Watch")
         await started(with_hasleader, create())
         await started(without_hasleader, create())
-        harness.member.fitness.is_out_of_service = True
+        harness.member.fitness.verdict = Verdict(is_out_of_service=True)
         await harness.world.clock.sleep(2)
         assert with_hasleader.status == (14, "etcdserver: no leader")
         assert without_hasleader.status == (

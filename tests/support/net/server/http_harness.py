@@ -16,8 +16,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.call import StreamCall, UnaryCall, UnaryTask
 from tercet.net.connections.channel import Identity
 from tercet.net.connections.handler_errors import Http1Handler
-from tercet.net.replica.fitness import Problem
 from tercet.net.replica.replica import Replica
+from tercet.net.replica.verdict import Problem, Verdict
 from tercet.net.world import Connection, World
 
 from tests.support.net.idle_replica import (
@@ -42,9 +42,7 @@ def http_replica(
     replica = idle_replica(identity=Identity(0xDEF, 0xABC), is_leader=has_leader)
     replica.term = replica.durable_term = 2
     replica.is_learner = is_learner
-    replica.fitness.problem = problem
-    replica.fitness.is_paused = is_paused
-    replica.fitness.is_cluster_full = is_cluster_full
+    replica.fitness.verdict = Verdict(problem=problem, is_paused=is_paused, is_cluster_full=is_cluster_full)
     started = MemberView(0xABC, "n1", ("http://a:1",), ("http://a:2",))
     replica.machine.members.load([started, MemberView(0xABD, "", ("http://b:1",))], [])
     replica.machine.versions.cluster = "3.4.0"
