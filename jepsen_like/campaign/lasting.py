@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from tercet.core.lifecycle import ABSENT_TIMEOUTS
 from tercet.core.suggest import unknown_name_message
 from tercet.net.peers.transport import IDLE_TIMEOUTS
+from tercet.net.replica.meters import PATIENCE_STALLS
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
@@ -47,6 +48,8 @@ _FAILOVER_SECONDS: Final = 8 * _ELECTION_SECONDS
 _STALL_SECONDS: Final = 3 * _ELECTION_SECONDS
 #: A member rejects leases one timeout after it is unfit. A blocked connection must time out twice for that.
 _UNFIT_SECONDS: Final = 2 * (_STALL_SECONDS + _ELECTION_SECONDS) + _ELECTION_SECONDS
+#: Work that is late, but still moves, makes a member unfit after this time.
+_PATIENCE_SECONDS: Final = (1 + PATIENCE_STALLS) * _STALL_SECONDS
 #: A silent member may be replaced after this time: its connections time out, and then it is absent.
 _ABSENT_SECONDS: Final = (IDLE_TIMEOUTS + 1 + ABSENT_TIMEOUTS) * _ELECTION_SECONDS
 _HUNG_DISK: Final = 60_000  # the factor for the time of an fsync
@@ -305,6 +308,37 @@ def _unfit_follower(kinds: Mapping[str, int], rng: random.Random, members: tuple
     )
 
 
+def _narrow_leader(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The leader's links carry 10 to 20 kB/s, and the puts through one follower need much more."""
+    kilobytes_per_second = rng.randint(10, 20)
+    fault = Fault(1000, "bandwidth", targets=members[:1], amount=kilobytes_per_second)
+    # One put of each writer takes 8 s in all, so they time out, although the leader commits one each second.
+    load = BulkLoad(writers=8, value_bytes=1000 * kilobytes_per_second, pause_seconds=1.0)
+    # The first puts meet their deadlines.
+    blame_seconds = _CALL_SECONDS + _PATIENCE_SECONDS + _STALL_SECONDS
+    # The log drains within the time of two calls, and then the puts in flight end.
+    return _faulty_leader(members, fault, load, blame_seconds + 3 * _CALL_SECONDS)
+
+
+def _leader_with_wrong_mtu(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The leader loses large packets. Only one follower has large writes, so they never reach the log."""
+    fault = Fault(1000, "mtu", targets=members[:1], amount=rng.randint(12_000, 16_000))
+    return _faulty_leader(members, fault, _STEADY_LOAD, _UNFIT_SECONDS + _CALL_SECONDS)
+
+
+def _faulty_leader(members: tuple[str, ...], fault: Fault, load: BulkLoad, seconds: float) -> Conditions:
+    """The first member leads, and has a fault. After ``seconds``, the second must serve the load."""
+    start_seconds = fault.at / 1000 + seconds
+    return Conditions(
+        faults=(_lead_by_first(members), fault),
+        bounds=Bounds(read_seconds=_BASE_SECONDS, write_seconds=_BASE_SECONDS, excused_members=1),
+        start_seconds=start_seconds,
+        seconds=ceil(start_seconds + _CALL_SECONDS),
+        faulty=fault.targets,
+        load=replace(load, timeout_seconds=_CALL_SECONDS, member=1, head_start_seconds=seconds),
+    )
+
+
 def _rollout(rng: random.Random, members: tuple[str, ...]) -> Conditions:
     """The members restart with the next version of a class, while one of them is down or unfit."""
     conditions = _unfit_follower({"kill": 0, "no-appends": 0, "slow-disk": _HUNG_DISK}, rng, members)
@@ -437,6 +471,8 @@ LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
     "hung-voter": _hung_voter,
     "rollout": _rollout,
     "replacement": _replacement,
+    "narrow-leader": _narrow_leader,
+    "leader-with-wrong-mtu": _leader_with_wrong_mtu,
 })  # fmt: skip
 
 

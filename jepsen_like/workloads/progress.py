@@ -64,6 +64,9 @@ class BulkLoad(msgspec.Struct, frozen=True, kw_only=True):
         value_bytes: The size of each value.
         pause_seconds: Each writer's pause after a put.
         timeout_seconds: After this time without a response, a writer continues on the next member.
+        member: The position of the only member that the writers use. Then a put must succeed there within
+            each ``timeout_seconds`` while the bounds apply. None: they begin on a random member.
+        head_start_seconds: For how long the writers run before the bounds apply.
     """
 
     writers: int
@@ -71,6 +74,8 @@ class BulkLoad(msgspec.Struct, frozen=True, kw_only=True):
     value_bytes: int
     pause_seconds: float = 0.0
     timeout_seconds: float = 0.5
+    member: int | None = None
+    head_start_seconds: float = 0.0
 
 
 def progress_workload(
@@ -82,9 +87,10 @@ def progress_workload(
         if feature.is_final:
             return
         with feature.clock.timeout(end_seconds):
-            if start_seconds:
-                await feature.clock.sleep(start_seconds)
-            await _ProgressCheck(feature, bounds).run(load)
+            load_seconds = start_seconds - (0.0 if load is None else load.head_start_seconds)
+            if load_seconds:
+                await feature.clock.sleep(load_seconds)
+            await _ProgressCheck(feature, bounds, load).run()
         await feature.context.stop.wait()
 
     return Workload(_NAME, partial(run_feature, _NAME, iteration, gateway=False, checks=PROPERTY), INLINE)
@@ -93,16 +99,19 @@ def progress_workload(
 class _ProgressCheck:
     """The rounds and the bulk writer of one run."""
 
-    def __init__(self, feature: FeatureClient, bounds: Bounds) -> None:
+    def __init__(self, feature: FeatureClient, bounds: Bounds, load: BulkLoad | None) -> None:
         self._feature = feature
         self._bounds = bounds
+        self._load = load
+        self._last_put_at = feature.now  # of the bulk writer, in true seconds
         self._prefix = feature.name().encode()
         self._clients: list[RpcClient] = []  # one for each member
         self._lease_id = 0  # of the lease that the rounds renew
         self._failover_seconds_left = bounds.failover_seconds
 
-    async def run(self, load: BulkLoad | None) -> None:
+    async def run(self) -> None:
         """Run until cancelled. Raises ``Anomaly`` if a bound is exceeded."""
+        load = self._load
         anomaly = None
         async with AsyncExitStack() as stack:
             self._clients = await self._open_clients(stack, _CALL_SECONDS)
@@ -111,6 +120,8 @@ class _ProgressCheck:
             async with trio.open_nursery() as nursery:
                 if load is not None:
                     nursery.start_soon(self._write_in_bulk, bulk_clients, load)
+                    if load.head_start_seconds:
+                        await self._feature.clock.sleep(load.head_start_seconds)
                 try:
                     await self._run_rounds()
                 except Anomaly as error:  # the nursery would wrap it in an exception group
@@ -141,6 +152,16 @@ class _ProgressCheck:
             for what, request, seconds in rounds:
                 await self._feature.clock.sleep(_ROUND_PAUSE_SECONDS)
                 await self._run_round(what, request, seconds)
+                self._check_bulk_writer()
+
+    def _check_bulk_writer(self) -> None:
+        """Raise ``Anomaly`` if the bulk writer has only one member, and its puts fail there."""
+        load = self._load
+        if load is not None and load.member is not None:
+            seconds = self._feature.now - self._last_put_at
+            member = _member_of(self._clients[load.member])
+            text = f"no put of {load.value_bytes} bytes has succeeded on {member} for {seconds:.3g} s"
+            self._feature.check(seconds <= load.timeout_seconds, text)
 
     async def _run_round(
         self, what: str, request: Callable[[RpcClient], Awaitable[None]], seconds: float
@@ -227,7 +248,7 @@ class _ProgressCheck:
     async def _write_in_bulk(self, clients: list[RpcClient], load: BulkLoad) -> None:
         """Run the writers of ``load``, and compact their history periodically, until cancelled."""
         feature = self._feature
-        first_member = feature.rng.randrange(len(clients))
+        first_member = feature.rng.randrange(len(clients)) if load.member is None else load.member
         last_put_revision = 0  # 0 if no put has succeeded since the last compaction
 
         async def write(writer: int) -> None:
@@ -239,8 +260,10 @@ class _ProgressCheck:
                 put = partial(clients[member].put, key, bytes(load.value_bytes))
                 try:
                     last_put_revision = (await self._call("bulk-put", put)).header.revision
+                    self._last_put_at = feature.now
                 except TercetError:
-                    member = (member + 1) % len(clients)
+                    if load.member is None:
+                        member = (member + 1) % len(clients)
                     await feature.clock.sleep(_RETRY_SECONDS)
                 await feature.clock.sleep(load.pause_seconds)
 

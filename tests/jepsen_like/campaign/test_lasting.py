@@ -56,6 +56,8 @@ def test_every_fault_that_leaves_space_runs_the_framework_with_some_seeds() -> N
     [
         ("unfit-member-renews-leases", "cannot-confirm-reads", PROGRESS),
         ("replacement-trusts-heartbeats", "hung-voter", "no voter is evicted"),
+        ("leader-never-blamed", "narrow-leader", PROGRESS),
+        ("leader-never-blamed", "leader-with-wrong-mtu", PROGRESS),
     ],
 )
 def test_sign_of_life_is_not_taken_for_the_ability_to_work(mutation: str, name: str, violated: str) -> None:

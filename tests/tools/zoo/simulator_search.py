@@ -150,6 +150,7 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "quota-ignores-disk": SearchHint("lasting:small-disk", (3,)),
         "one-full-disk-stops-writes": SearchHint("lasting:full-disk", (3,)),
         "stuck-leader-stays": SearchHint("lasting:large-packet-loss", (3,)),
+        "leader-never-blamed": SearchHint("lasting:leader-with-wrong-mtu", (3,)),
         "unfit-member-renews-leases": SearchHint("lasting:cannot-confirm-reads", (3,)),
         "replacement-trusts-heartbeats": SearchHint("lasting:hung-voter", (3,)),
         "health-counts-responding-voters": SearchHint("lasting:blocked-direction", (3,)),
