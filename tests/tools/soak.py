@@ -11,7 +11,8 @@ From 30 to 50 s after each kill, 95% of each kind of call on each member must su
 A resource levels off if its median in the last third of the run exceeds that in the middle third by no more
 than its tolerance. The first third is the warm-up, so a run of less than 30 minutes does not check for leaks.
 The exit status is 1 if a resource keeps growing, a member exits, a kind of request stops succeeding, or
-goodput does not return.
+goodput does not return. It is also 1 if a member takes the load for a fault: if a leader gives way by itself,
+or a client of n1 loses the lease that it holds throughout.
 
 The report has each member's share of a core. If a member waits for a core during more than 25% of any minute,
 the host has starved it. The results then describe the host, so they are not checked, and the status is 2.
@@ -30,7 +31,7 @@ import time
 import urllib.error
 import urllib.request
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -65,6 +66,10 @@ MODES = ("standalone", "embedded")
 TOLERANCE_FACTORS = {"standalone": 1, "embedded": 3}
 #: With a short log, truncation is frequent at this load, and a restarted member often needs a snapshot.
 FLAGS = ("--snapshot-count", "500", "--snapshot-catchup-entries", "100")
+#: Seconds. An election after a kill must fit into the lease that is held throughout.
+HELD_LEASE_TTL = 10
+#: A leader logs one of these when it gives way because it seems unfit.
+HANDOVER_MESSAGES = ("transferring leadership because", "cannot replicate its entries")
 COLORS = {"n1": "#2563eb", "n2": "#d97706", "n3": "#059669"}
 
 
@@ -113,6 +118,7 @@ class Load:
         self.succeeded: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         self.compact_at = 0
+        self.lost_leases = 0
         #: Each kind of request, and the seconds between two of them.
         self.periods: dict[Callable[[], Awaitable[None]], float] = {
             self.put: 0.1, self.delete: 2, self.range: 0.5, self.transaction: 1, self.lease: 2,
@@ -185,6 +191,16 @@ class Load:
         async with tercet.connect(self.cluster.members[0].endpoint, timeout=60) as db:
             async for _ in db.watch(prefix=b"keys/00"):
                 self.succeeded["event"] += 1
+
+    async def hold_lease(self) -> None:
+        """Hold a lease through the member that is never killed, and count its losses."""
+        async with tercet.connect(self.cluster.members[0].endpoint, timeout=60) as db:
+            while True:
+                try:
+                    async with db.lease(ttl=HELD_LEASE_TTL):
+                        await trio.sleep_forever()
+                except tercet.LeaseLost:
+                    self.lost_leases += 1
 
 
 def kill_and_restart(cluster: Cluster, victim: Member, *, as_leader: bool) -> None:
@@ -347,6 +363,14 @@ def goodput_verdicts(
         yield passes, f"{member} {kind:13} at least {share:.1%} good  {verdict}"
 
 
+def fitness_verdicts(logs: Mapping[str, str], lost_leases: int) -> Iterator[tuple[bool, str]]:
+    """Like ``verdicts``, for the effects of a false alarm. ``logs`` has the log of each member."""
+    for member, log in logs.items():
+        count = sum(map(log.count, HANDOVER_MESSAGES))
+        yield not count, f"{member} gave up its leadership {count} times{'  SEEMED UNFIT' if count else ''}"
+    yield not lost_leases, f"n1 lost {lost_leases} held leases{'  LEASE LOST' if lost_leases else ''}"
+
+
 async def sample_until_end(load: Load, minutes: float, output: Path) -> list[Sample]:
     """Sample every member, and keep the table and the plot in ``output`` up to date."""
     samples: list[Sample] = []
@@ -381,6 +405,7 @@ async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> Statu
         for request in load.periods:
             nursery.start_soon(load.repeat, request)
         nursery.start_soon(load.follow)
+        nursery.start_soon(load.hold_lease)
         nursery.start_soon(kill_periodically, cluster)
         for member in cluster.members:
             nursery.start_soon(sample_cpu, member, cpu_samples[member.name])
@@ -391,6 +416,8 @@ async def soak(cluster: Cluster, mode: str, minutes: int, output: Path) -> Statu
         succeeded = load.succeeded[name]
         failed = load.failed[name]
         results.append((succeeded > failed, f"{name:16} {succeeded} succeeded, {failed} failed"))
+    logs = {member.name: member.log_path.read_text() for member in cluster.members}
+    results += fitness_verdicts(logs, load.lost_leases)
     if mode == "embedded":
         with (output / "goodput.csv").open(newline="") as file:
             results += goodput_verdicts(csv.reader(file), started, minutes)

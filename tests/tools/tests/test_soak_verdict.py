@@ -7,7 +7,16 @@ from itertools import product
 
 import pytest
 
-from tests.tools.soak import COLORS, RESOURCES, CpuSample, Sample, cpu_verdict, goodput_verdicts, verdicts
+from tests.tools.soak import (
+    COLORS,
+    RESOURCES,
+    CpuSample,
+    Sample,
+    cpu_verdict,
+    fitness_verdicts,
+    goodput_verdicts,
+    verdicts,
+)
 from tests.tools.soak_service import RATES
 
 
@@ -57,3 +66,16 @@ def test_member_is_starved_if_it_waits_for_a_core_in_one_minute(
     verdict, line = cpu_verdict("n2", samples)
     assert verdict == is_starved
     assert f"{running:.0%} of a core; waited for one during {waiting:.0%}" in line
+
+
+@pytest.mark.parametrize(
+    ("log", "lost_leases", "passes"),
+    [
+        ("leadership transfer finished", 0, True),
+        ("transferring leadership because this member cannot complete writes", 0, False),
+        ("this member is unfit: it cannot replicate its entries", 0, False),
+        ("", 1, False),
+    ],
+)
+def test_false_alarm_of_a_member_fails(log: str, lost_leases: int, passes: bool) -> None:
+    assert all(passed for passed, _ in fitness_verdicts({"n1": "", "n2": log}, lost_leases)) == passes
