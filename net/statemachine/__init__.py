@@ -25,7 +25,7 @@ One command, ``await db.call(Shop.buy, 2)``, takes this path:
    reads rows through ``rows.table``, and ``evolution.conversion`` converts those of earlier classes.
 4. ``values.codec`` encodes each changed value, and rejects one that would be read back as another value.
 5. ``evaluator.entry`` adds the changed rows to the next log entry. If a job table has changed,
-   ``jobs.scheduler`` assigns its jobs in the same entry.
+   ``jobs.dispatch`` assigns its jobs in the same entry.
 6. Raft replicates the entry, and each member applies it in ``core.machine_rows``, which runs no user code.
 
 A class edit takes another path: ``evolution.compatibility`` decides whether the new class can read the stored

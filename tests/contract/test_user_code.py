@@ -18,6 +18,7 @@ class Square:
 
     number: int
     name: str = "square"
+    is_limited: bool = True
     on_unawaited_error: Callable[[str, BaseException], None] | None = None
 
     def run(self) -> object:

@@ -186,9 +186,10 @@ net/statemachine/calls/idempotency.py:
   IdempotencyKeys.record: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
 net/statemachine/admin/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
-net/statemachine/jobs/scheduler.py:
-  Scheduler._apply_options: No workload changes the options of a job table.
-  Scheduler._remember_failures: The workload has fewer than 100 nodes.
+net/statemachine/jobs/dispatch.py:
+  _apply_options: No workload changes the options of a job table.
+net/statemachine/jobs/workers.py:
+  _remember_failures: The workload has fewer than 100 nodes.
 net/statemachine/jobs/stored.py:
   _Layout.__init__: Only a job table that an earlier build has stored lacks some parts.
 net/statemachine/jobs/transfer.py:

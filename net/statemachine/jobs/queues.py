@@ -60,21 +60,16 @@ def take_turn(rows: JobRows[Any], header: Header, job: JobRow) -> None:
 # ---- groups
 
 
-def enter_line(rows: JobRows[Any], name: str, label: str) -> None:
-    """Count a job or an update in its group, if any. ``ValueError`` for too many labels changes nothing."""
-    if not name:
-        return
-    labels = rows.groups.setdefault(name, GroupRow()).jobs_by_label
+def enter_line(group: GroupRow, name: str, label: str) -> None:
+    """Count a job or an update in its group. ``ValueError`` for too many labels changes nothing."""
+    labels = group.jobs_by_label
     if label not in labels and len(labels) >= LABELS_MAX:
         raise ValueError(f"the jobs of the group {name!r} can have at most {LABELS_MAX} labels")
     labels[label] = labels.get(label, 0) + 1
 
 
-def leave_line(rows: JobRows[Any], name: str, label: str) -> None:
+def leave_line(group: GroupRow, label: str) -> None:
     """Undo ``enter_line``."""
-    if not name:
-        return
-    group = rows.groups[name]
     group.jobs_by_label[label] -= 1
     if not group.jobs_by_label[label]:
         del group.jobs_by_label[label]

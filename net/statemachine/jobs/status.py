@@ -27,7 +27,8 @@ class JobStatus:
         state: "scheduled" during a delay, a backoff or a postponement, "ready" while it waits for anything
             else, "running", or "failed".
         attempts: The number of attempts so far, including a running one, but no postponed one.
-        node: The node of the running attempt, or else of the last failed one; "" if there is none.
+        node: The node of the running attempt, or else of the last one that has failed or was postponed; ""
+            if there is none.
         error: The first 300 characters of the last error; "" if there is none.
         since: When the job entered this state, in Unix seconds. For a scheduled job, when it is due.
         priority: As passed to ``JobTable.add``.
@@ -98,7 +99,7 @@ def obstacle_of(rows: JobRows[K], job: JobRow, time: Time) -> Obstacle[K]:
         return Obstacle(None)
     header = rows.header[0]
     group = rows.groups[job.group] if job.group else GroupRow()
-    if header.is_paused or group.is_paused or group.limit == 0:
+    if header.stops_starts or group.stops_starts:
         return Obstacle("pause")
     if job.state == "scheduled":
         return Obstacle("space" if job.needs_space and header.is_full else "time")
@@ -136,4 +137,4 @@ def takers_of(rows: JobRows[Any], job: JobRow) -> list[int]:
     takers = takers_by_label(available).get(job.label)
     if takers is None:
         return []
-    return takers.trusted if job.is_late else takers.able
+    return list(takers.allowed(is_late=job.is_late))

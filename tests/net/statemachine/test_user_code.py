@@ -32,6 +32,7 @@ AMPLE = 30.0
 class Call:
     function: Callable[[], object]
     name: str = "m.call"
+    is_limited: bool = True
 
     def run(self) -> object:
         try:
@@ -69,6 +70,17 @@ async def wait_until(condition: Callable[[], bool]) -> None:
     with trio.fail_after(AMPLE):
         while not condition():  # noqa: ASYNC110
             await trio.sleep(0.01)
+
+
+async def test_only_a_limited_call_is_interrupted() -> None:
+    def compute() -> str:
+        end = time.thread_time() + 3 * LIMIT
+        while time.thread_time() < end:
+            pass
+        return "done"
+
+    unlimited, limited = await run(new_runner(), Call(compute, is_limited=False), Call(spin))
+    assert unlimited == "done" and isinstance(limited, Interrupted)
 
 
 async def test_endless_loop_is_interrupted_while_the_event_loop_runs_and_later_calls_go_on() -> None:

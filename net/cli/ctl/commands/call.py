@@ -42,9 +42,11 @@ def _plain_text(result_json: str) -> str:
 def parse_argument(word: str) -> Any:
     """Parse an argument as JSON, falling back to plain text."""
     try:
-        return json.loads(word)
-    except ValueError:
+        value = json.loads(word)
+        json.dumps([value])  # the request nests it one level deeper
+    except (ValueError, RecursionError):
         return word
+    return value
 
 
 def _listing(response: rpc.ListMachinesResponse) -> str:

@@ -22,9 +22,9 @@ from itertools import islice
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from tercet.net.statemachine.jobs.methods import Report
 from tercet.net.statemachine.jobs.options import STEPS_MAX
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.statemachine.jobs.workers import Report
 
 J = TypeVar("J")
 

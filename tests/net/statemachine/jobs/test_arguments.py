@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from datetime import timedelta
+from datetime import UTC, date, datetime, timedelta
+from enum import Enum
 from math import inf, nan
+from sys import float_info
 from typing import Any
+from uuid import UUID
 
 import pytest
 
 import tercet
+from tercet.net.statemachine.admin.preview import preview
+from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.statemachine.values.codec import encode
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.job_leader import join, queue_with, report_all, stored
 from tests.support.net.statemachine.jobs import Queue
 
-NAMES = (["", "é" * 40], [7, "é" * 40 + "x", "a\0"])
+NAMES = (["", "é" * 40], [7, "é" * 40 + "x", "a\0", "\udc80"])
 RATES = ([None, 1e-9, 100_000], [0, -1, 9e-10, 100_001, nan, "5", True])
 #: The accepted and the rejected values of each.
 OPTIONS: dict[str, tuple[list[Any], list[Any]]] = {
     "max_attempts": ([1, 2**63 - 1], [0, 1.5, 2**63]),
-    "backoff": ([0, 0.5], [-1, nan, inf, "1"]),
-    "max_backoff": ([1], [0.5]),
+    "backoff": ([0, 0.5], [-1, nan, inf, 10**400, "1"]),
+    "max_backoff": ([1], [0.5, 10**400]),
     "max_postponements": ([0], [-1]),
     "group_limit": ([1], [0]),
     "ordered": ([False], [None]),
@@ -35,14 +41,15 @@ OPTIONS: dict[str, tuple[list[Any], list[Any]]] = {
     "time_zone": (["Europe/Berlin"], ["Mars/Olympus", "Europe", "", None]),
     "periodic": (
         [{"a": 1}, dict.fromkeys(map(str, range(32)), 60)],
-        [["purge"], {1: 60}, {"a": 0.5}, {"a": True}, {"a": timedelta(hours=1)}, {"a": "61 * * * *"},
+        [["purge"], {1: 60}, {"a": 0.5}, {"a": True},
+         {"a": 10**400}, {"a": timedelta(hours=1)}, {"a": "61 * * * *"},
          {"a": "@daily"}, {"a": "0 0 30 2 *"}, {"a": "0 0 */20 * 1L"},
          dict.fromkeys(map(str, range(33)), 60)],
     ),
 }  # fmt: skip
 JOB_ARGUMENTS: dict[str, tuple[list[Any], list[Any]]] = {
     "priority": ([2**63 - 1, 1 - 2**63, True], [0.5, 2**63, -(2**63)]),
-    "delay": ([-1], [inf, -inf, "1"]),
+    "delay": ([-1], [inf, -inf, 10**400, "1"]),
     "group": NAMES,
     "label": NAMES,
 }
@@ -138,6 +145,83 @@ def test_bad_argument_of_a_worker_is_named(
         others = others | {"shape": leader.definition.job_formats["jobs"].shape}
     assert f"{name} must" in leader.call(f"jobs.{method}", *(others | {name: rejected}).values()).message
     assert not isinstance(leader.call(f"jobs.{method}", *(others | {name: accepted}).values()), Failure)
+
+
+class Seconds(float):
+    """Like a NumPy float, it keeps its class in a sum, and cannot be encoded."""
+
+    def __add__(self, other: float) -> Seconds:
+        return Seconds(float(self) + other)
+
+    __radd__ = __add__
+
+
+class Text(str):
+    __slots__ = ()
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        {"group_limit": True},
+        {"backoff": float_info.max, "max_backoff": float_info.max},
+        {"backoff": 10**300, "max_backoff": 10**308},
+        {"max_attempts": True, "on_failure": Text("give_up")},
+        {"rate": Seconds(1e-9), "group_rate": 1},
+    ],
+)
+def test_accepted_options_and_arguments_work_in_later_steps(declared: dict[str, Any]) -> None:
+    class Odd(queue_with(**declared), name="queue"):  # type: ignore[misc]
+        @tercet.command
+        def fill(self) -> None:
+            self.jobs.add(1, "", priority=True, delay=Seconds(0), group=Text("g"), label=Text(""))
+            self.jobs.add(2, "", delay=Seconds(float_info.max))
+            self.jobs.add_or_update(3, "", delay=10**300)
+
+    leader = Harness(Odd)
+    join(leader)
+    assert leader.call("fill") is None
+    assert report_all(leader, Ending.FAILED) == 1
+    for key in (1, 2, 3):
+        assert leader.call("status", key)["since"] > 0
+
+
+class Color(Enum):
+    RED = "red"
+
+
+@pytest.mark.parametrize(
+    ("key_type", "accepted", "rejected"),
+    [
+        (float, [-0.0, 5e-324, float_info.max, 2**60], [inf, -inf, nan]),
+        (tuple[str, float], [("\0", 0.1)], [("a", inf)]),
+        (tuple[float, ...], [(), (1.0, 2.0)], [(1.0, -inf)]),
+        (int, [-(2**63), 2**64 - 1, True], [2**64]),
+        (bytes, [b"", b"\0\xff"], []),
+        (datetime, [datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)], []),
+        (tuple[Color, date, UUID, bool], [(Color.RED, date.max, UUID(int=1), True)], []),
+    ],
+)
+def test_operator_can_name_every_accepted_key(
+    key_type: Any, accepted: list[Any], rejected: list[Any]
+) -> None:
+    class Keyed(tercet.StateMachine):
+        jobs: tercet.JobTable[Any, None]
+        __annotations__["jobs"] = tercet.JobTable[key_type, None]
+
+        @tercet.command
+        def fill(self) -> None:
+            for key in accepted:
+                self.jobs.add(key, None)
+            for key in rejected:
+                for add in (self.jobs.add, self.jobs.add_or_update):
+                    with pytest.raises(ValueError, match=r"cannot be (a|the) key"):
+                        add(key, None)
+
+    leader = Harness(Keyed)
+    assert leader.call("fill") is None
+    listed = [f"[{preview(encode(key)).json}]" for key in stored(leader).jobs]
+    assert leader.request(Calls("keyed", "jobs.delete", listed)) == [None] * len(accepted)
 
 
 def test_error_is_shortened_and_made_storable() -> None:

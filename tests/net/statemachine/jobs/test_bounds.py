@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,13 +10,16 @@ import pytest
 
 import tercet
 from tercet.core.group import Group
-from tercet.net.statemachine.calls.transaction import Outcome
+from tercet.net.statemachine.calls.requests import Calls
+from tercet.net.statemachine.calls.transaction import Outcome, Transaction
 from tercet.net.statemachine.evaluator.job_runner import Dispatch
 from tercet.net.statemachine.jobs.options import LABELS_MAX, STEPS_MAX
+from tercet.net.statemachine.jobs.rows import WorkerRow
+from tercet.net.statemachine.jobs.scheduler import Ending
 from tercet.net.statemachine.rows.table import ItemCodec
 
 from tests.support.net.statemachine.harness import Harness
-from tests.support.net.statemachine.job_leader import advance, join, lose, queue_with, stored
+from tests.support.net.statemachine.job_leader import advance, join, lose, queue_with, report_all, stored
 from tests.support.net.statemachine.jobs import Queue
 
 MANY = STEPS_MAX + 2
@@ -176,6 +180,89 @@ def test_backlog_has_about_two_rows_for_each_job() -> None:
     leader = Harness(Queue)
     leader.call("add", list(range(500)))
     assert sum(map(len, leader.state().values())) < 2.1 * 500
+
+
+class Pages(Queue, name="queue"):
+    @tercet.command
+    def save(self, keys: list[int], size: int) -> None:
+        for key in keys:
+            self.jobs.add_or_update(key, "x" * size, group=f"{key:080}")
+
+
+@pytest.mark.parametrize("slots", [0, 1])
+def test_limit_on_writes_counts_only_the_value_whether_or_not_its_job_runs(slots: int) -> None:
+    leader = Harness(Pages, writes_max=20_000)
+    join(leader, slots)
+    for size in (19_980, 19_981, 19_982):
+        assert leader.call("save", [1], size) is None
+    assert "writes 20,013 bytes" in leader.call("save", [1], 20_000).message
+
+
+def test_copies_for_running_attempts_have_a_limit_of_their_own() -> None:
+    leader = Harness(Pages)
+    join(leader, slots=11)
+    for key in range(11):
+        leader.call("save", [key], 1_000_000)
+    assert "change the jobs in several commands" in leader.call("save", list(range(11)), 1).message
+    assert leader.call("save", list(range(10)), 1) is None
+
+
+def test_report_is_not_subject_to_the_limit_on_writes() -> None:
+    leader = Harness(queue_with(max_attempts=1, on_failure="give_up"))
+    leader.call("add", list(range(STEPS_MAX)))
+    join(leader, slots=STEPS_MAX)
+    leader.evaluator._entry.writes_max = 1000
+    report_all(leader, Ending.FAILED)
+    assert len(stored(leader).failed) == STEPS_MAX
+
+
+def test_only_calls_that_run_user_code_have_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Harness(Queue)
+    run = Transaction.run
+    is_limited = {}
+
+    def recording(call: Transaction) -> Outcome:
+        is_limited[call.name.removeprefix("queue.")] = call.is_limited
+        return run(call)
+
+    monkeypatch.setattr(Transaction, "run", recording)
+    join(leader)
+    leader.call("add", [1])
+    leader.call("jobs.fetch", 1, [], leader.definition.job_formats["jobs"].shape, False)
+    report_all(leader)
+    assert is_limited == {
+        "add": True,
+        "jobs.fetch": True,
+        "jobs.join": False,
+        "jobs.report": False,
+        "jobs": False,
+    }
+
+
+@pytest.mark.parametrize("has_labels", [False, True])
+def test_dispatch_examines_each_worker_a_bounded_number_of_times(
+    has_labels: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads = []
+
+    def counted(worker: WorkerRow, name: str) -> Any:
+        reads[-1] += 1
+        return object.__getattribute__(worker, name)
+
+    for workers in (20, 80):
+        leader = Harness(queue_with(backoff=0))
+        leader.call("add", list(range(10)))
+        join(leader, slots=10, worker=1000)
+        leader.call("jobs.pause")
+        report_all(leader, Ending.FAILED, worker=1000)
+        joins = [json.dumps([lease, f"n{lease}", 1, [str(lease)] * has_labels]) for lease in range(workers)]
+        leader.request(Calls("queue", "jobs.join", joins))
+        reads.append(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(WorkerRow, "__getattribute__", counted, raising=False)
+            leader.call("jobs.resume")
+        assert len(stored(leader).attempts) == 10
+    assert 0 < reads[1] <= 5 * reads[0]
 
 
 def test_dispatch_does_not_read_the_backlog(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -159,7 +159,36 @@ THEMES = {
         ["late retry waits for a busy worker", "start accepts a worker that is suspect",
          "start accepts a worker that has failed",
          *(f"start avoids a worker that {flaw}"
-           for flaw in ("is suspect", "has failed", "has returned a job"))],
+           for flaw in ("is suspect", "has failed", "has returned a job", "has last had the job")),
+         "first start avoids a worker that is suspect"],
+    ),
+    "probes": Theme(
+        Mix(
+            {"report": 6, "add": 3, "wait": 2},
+            {**ONE_LINE, "key": "012", "sick": ["n1", "n2"], "slots": [2, 3], "max_attempts": [1, 6],
+             "backoff": [0], "seconds": [5, 31], "ending": [Ending.FINISHED]},
+        ),
+        ["probe", "job without spare attempts is no probe"],
+    ),
+    "workers postpone": Theme(
+        Mix(
+            {"own postpone": 4, "wake": 3, "report": 1, "add": 1, "retry": 1},
+            {**ONE_LINE, "key": "0123", "slots": [2, 3], "max_postponements": [3], "further_steps": [0],
+             "ending": [Ending.FINISHED]},
+        ),
+        [f"start avoids a worker that {flaw}" for flaw in ("has last had the job", "has returned a job")],
+    ),
+    "late fetches": Theme(
+        Mix(
+            {"add": 4, "report": 4, "wait": 4, "fetch": 6},
+            {**UNLIMITED, "rate": [32], "group_rate": [None, 32], "group_limit": [2], "label": [""],
+             "node": ["n1", "n2"], "slots": [4], "seconds": [1 / 8, 1 / 8, 1 / 4, 1 / 4, 1 / 2, 61],
+             "ending": [Ending.NOT_STARTED, Ending.NOT_STARTED, Ending.FINISHED]},
+        ),
+        [*(f"fetch returns an attempt that is {reason}"
+           for reason in ("behind the rate of the table", "behind the rate of a group",
+                          "much newer than another")),
+         "budget keeps an attempt", "budget has lapsed", "quick attempt limits the budget"],
     ),
     "outages": Theme(
         Mix(
@@ -178,8 +207,8 @@ THEMES = {
         ),
         [*(f"start {when} the rate of {scope} allows" for when in ("just as", "long after")
            for scope in ("a group", "the table")),
-         "higher rate shortens the wait of a group", "resume while a rate delays", "late fetch",
-         "job waits for pause"],
+         "higher rate shortens the wait of a group", "resume while a rate delays", "job waits for pause",
+         *(f"fetch returns an attempt in a pause of {scope}" for scope in ("a group", "the table"))],
     ),
     "turns and limits": Theme(
         Mix(

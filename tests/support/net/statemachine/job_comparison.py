@@ -407,7 +407,7 @@ class Run:
         asked = list(dict.fromkeys([*model.attempts, *self.started[-4:]]))
         self.random.shuffle(asked)
         running = [attempt for attempt in asked if attempt.is_running and attempt.worker is worker]
-        late = model.late_attempts(running)
+        late = model.attempts_to_return(running)
         expected = [
             (one.token, one.job.attempts, (one.job.key, one.job.value)) for one in running if one not in late
         ]
@@ -479,15 +479,9 @@ class Run:
     def _check_attempts(self, table: StoredJobs) -> None:
         attempts = self.model.attempts
         actual = sorted((token, lease, key) for (lease, token), (key, _) in table.attempts.items())
-        assert [one[1:] for one in actual] == [
-            (attempt.worker.lease, attempt.job.key) for attempt in attempts
-        ]
-        for (token, _, _), attempt in zip(actual, attempts, strict=True):
-            if not attempt.token:
-                assert not self.started or token > self.started[-1].token
-                attempt.token = token
-                self.started.append(attempt)
-            assert token == attempt.token
+        assert actual == [(attempt.token, attempt.worker.lease, attempt.job.key) for attempt in attempts]
+        last_token = self.started[-1].token if self.started else 0
+        self.started += [attempt for attempt in attempts if attempt.token > last_token]
         cancelled = [(one.job.key, one.worker.node) for one in attempts if not one.is_running]
         assert [(one.key, one.node) for one in table.oldest_cancelled(2)] == cancelled[:2]
         assert table.cancelled_count() == len(cancelled)
@@ -520,6 +514,8 @@ class Run:
             )
             for lease, one in sorted(model.workers.items())
         ]
+        for lease, worker in model.workers.items():
+            assert table.workers[lease].fetch_budget == worker.fetch_budget
         assert table.slots() == sum(worker.slots for worker in model.workers.values())
 
         ready = [model.jobs[key] for key in table.keys_in("ready")]

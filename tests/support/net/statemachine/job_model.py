@@ -1,7 +1,7 @@
 """A model of a job table, after ``docs/reference/api/jobs.md``. It has no indexes, and searches all jobs.
 
-It predicts everything except the tokens and the jitter of a backoff. ``reached`` collects the names of the
-situations that have occurred, so that a test can require them. A command that raises changes nothing.
+It predicts everything except the jitter of a backoff. ``reached`` collects the names of the situations that
+have occurred, so that a test can require them. A command that raises changes nothing.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from tercet import Rejected
 from tercet.net.statemachine.jobs.scheduler import Ending
 
 PERIODIC_KEY = "0"
+SECOND = 1_000_000  # in tokens
 
 
 class Place(NamedTuple):
@@ -44,6 +45,7 @@ class Job:
     update: Update | None = None
     node: str = ""
     errors: tuple[str, ...] = ()  # the last one, and after an interruption also the earlier one
+    is_early: bool = False
     is_late: bool = False
     needs_space: bool = False
     was_returned: bool = False
@@ -74,8 +76,9 @@ class Worker:
     has_failed: bool = False
     failed_leases: int = 0
     failures: int = 0
-    last_start: int = 0
+    last_start: int = 0  # this and the next are tokens
     last_returned: int = 0
+    fetch_budget: float = 0
 
 
 @dataclass(eq=False)
@@ -83,9 +86,8 @@ class Attempt:
     job: Job
     worker: Worker
     group: str  # a cancelled attempt stays in it if its job moves
-    number: int
+    token: int
     since: float
-    token: int = 0
 
     @property
     def is_running(self) -> bool:
@@ -124,12 +126,20 @@ class JobModel:
     on_failure_calls: list[str] = field(default_factory=list)
     reached: set[str] = field(default_factory=set)
     numbers: count[int] = field(default_factory=lambda: count(1))
+    last_token: int = 0
     held: Attempt | None = None  # that of the running command
     outdated: dict[str, float] = field(default_factory=dict)  # its value, if an update has replaced that
 
     def note(self, situation: str, condition: object = True) -> None:
         if condition:
             self.reached.add(situation)
+
+    def _next_token(self) -> int:
+        return max(self.last_token + 1, int(self.now * SECOND))
+
+    def _draw_token(self) -> int:
+        self.last_token = self._next_token()
+        return self.last_token
 
     def _note_step(self, job: Job, step: str) -> None:
         self.note(f"{job.last_step}, then {step}")
@@ -183,6 +193,8 @@ class JobModel:
         self.outdated.pop(key, None)
         if self._is_own(job):
             self._note_step(job, "own delete")
+            assert job.attempt is not None
+            self._record_run(job.attempt)
             self._finish(job, self._end(job))
         else:
             self._note_step(job, "delete")
@@ -214,8 +226,9 @@ class JobModel:
         is_excessive = job.postponements >= self.options["max_postponements"]
         self._note_step(job, "excess postpone" if is_excessive else "postpone")
         worker = self._end_in_command(job)
+        self._record_return(worker)
+        job.node = worker.node
         if is_excessive:
-            job.node = worker.node
             job.errors = ("postponed",)
             self._give_up(job)
             return
@@ -280,6 +293,7 @@ class JobModel:
         was_stopping = not worker.slots
         worker.slots = slots
         ended = 0
+        returned = []
         for token, ending, error in reports:
             attempt = next((attempt for attempt in self.attempts if attempt.token == token), None)
             if attempt is None:
@@ -288,7 +302,12 @@ class JobModel:
                 self.note("report of another worker's attempt")
             else:
                 ended += 1
+                if ending is Ending.NOT_STARTED:
+                    returned.append(token)
                 self._end_attempt(attempt, ending, error)
+        budget = self._budget(worker, self._next_token())
+        if any(self._next_token() - token > budget * SECOND for token in returned):
+            worker.fetch_budget = 1.5 * budget
         remaining = len(self.attempts_of(worker))
         self.note("last report with several ends", is_last and ended > 1)
         self.note("last report leaves several attempts", is_last and remaining > 1)
@@ -308,16 +327,48 @@ class JobModel:
                 self.on_failure_calls.append(job.key)
                 job.awaits_on_failure = False
 
-    def late_attempts(self, attempts: list[Attempt]) -> list[Attempt]:
+    def attempts_to_return(self, attempts: list[Attempt]) -> list[Attempt]:
         """Return those that a worker must hand back if it fetches these attempts together."""
-        late = []
-        for attempt in attempts:
-            for name in {"", attempt.group}:
-                oldest = min(other.since for other in attempts if name in ("", other.group))
-                if self._rate_of(name) and attempt.since - oldest > 0.25 and attempt not in late:
-                    self.note("late fetch")
-                    late.append(attempt)
-        return late
+        kept: list[Attempt] = []
+        for attempt in sorted(attempts, key=lambda attempt: attempt.token):
+            reasons = self._reasons_to_return(attempt, kept)
+            for reason in reasons:
+                self.note(f"fetch returns an attempt {reason}")
+            if not reasons:
+                kept.append(attempt)
+        return [attempt for attempt in attempts if attempt not in kept]
+
+    def _reasons_to_return(self, attempt: Attempt, kept: list[Attempt]) -> list[str]:
+        reasons = []
+        budget = self._budget(attempt.worker, attempt.token)
+        for name in {"", attempt.group}:
+            group = self.groups[name]
+            scope = "a group" if name else "the table"
+            if group.is_paused or group.limit == 0:
+                reasons.append(f"in a pause of {scope}")
+            if rate := self._rate_of(name):
+                behind = group.next_start - 1 / rate - attempt.since
+                self.note("budget keeps an attempt", 0.25 < behind <= budget)
+                if behind > budget:
+                    reasons.append(f"that is behind the rate of {scope}")
+                if any(attempt.since - other.since > 0.25 for other in kept if name in ("", other.group)):
+                    reasons.append("that is much newer than another")
+        return reasons
+
+    def _budget(self, worker: Worker, token: int) -> float:
+        has_lapsed = token - worker.last_returned > 60 * SECOND
+        self.note("budget has lapsed", has_lapsed and worker.fetch_budget > 0.25)
+        return 0.25 if has_lapsed else max(0.25, worker.fetch_budget)
+
+    def _record_return(self, worker: Worker) -> None:
+        token = self._draw_token()
+        worker.fetch_budget = self._budget(worker, token)
+        worker.last_returned = token
+
+    def _record_run(self, attempt: Attempt) -> None:
+        seconds = (self._next_token() - attempt.token) / SECOND
+        self.note("quick attempt limits the budget", attempt.worker.fetch_budget > max(seconds, 0.25))
+        attempt.worker.fetch_budget = min(attempt.worker.fetch_budget, seconds)
 
     # ---- transitions
 
@@ -327,6 +378,7 @@ class JobModel:
     def _wait(self, job: Job, due: float) -> None:
         job.state = "scheduled" if due > self.now or job.needs_space else "ready"
         job.since = due if job.state == "scheduled" else self.now
+        job.is_early = job.attempts < self.options["max_attempts"] // 2
         job.is_late = job.attempts >= max(1, self.options["max_attempts"] // 2)
 
     def _apply(self, key: str, update: Update) -> None:
@@ -364,6 +416,8 @@ class JobModel:
     def _end_in_command(self, job: Job) -> Worker:
         if job.update:
             self.outdated[job.key] = job.value
+        assert job.attempt is not None
+        self._record_run(job.attempt)
         return self._end(job)
 
     def _finish(self, job: Job, worker: Worker) -> None:
@@ -395,6 +449,8 @@ class JobModel:
 
     def _end_attempt(self, attempt: Attempt, ending: Ending, error: str) -> None:
         job = attempt.job
+        if ending is not Ending.NOT_STARTED:
+            self._record_run(attempt)
         if not attempt.is_running:
             successor = self.jobs.get(job.key)
             self.note("cancelled attempt ends")
@@ -411,7 +467,7 @@ class JobModel:
         elif ending is Ending.NOT_STARTED:
             job.attempts -= 1
             job.was_returned = True
-            worker.last_returned = max(worker.last_returned, attempt.number)
+            self._record_return(worker)
             self._wait(job, self.now)
             self._apply_pending_update(job)
         else:
@@ -556,17 +612,30 @@ class JobModel:
         def by_load(worker: Worker) -> tuple[float, int]:
             return self._load(worker), worker.last_start
 
+        def was_last(worker: Worker) -> bool:
+            return worker.node == job.node and not job.was_returned
+
+        suspects = [worker for worker in self._able_workers(job) if self._is_suspect(worker, job)]
+        probed = [worker for worker in suspects if worker in free and not was_last(worker)]
+        if probed and all(self._next_token() - worker.last_start >= 30 * SECOND for worker in suspects):
+            has_alternative = any(worker not in suspects for worker in free)
+            self.note("probe" if job.is_early else "job without spare attempts is no probe", has_alternative)
+            if job.is_early:
+                return min(probed, key=lambda worker: worker.last_start)
+
+        has_come_back = job.was_returned or job.postponements > 0
         preferences: dict[str, Callable[[Worker], int]] = {
-            "is suspect": lambda worker: job.attempts > 0 and self._is_suspect(worker, job),
-            "has returned a job": lambda worker: job.was_returned and worker.last_returned,
-            "has failed": lambda worker: (
-                job.attempts > 0 and not job.was_returned and not self._is_suspect(worker, job)
-            ) and worker.has_failed,
-        }  # fmt: skip
+            "is suspect": lambda worker: worker in suspects,
+            "has last had the job": was_last,
+            "has returned a job": lambda worker: has_come_back and worker.last_returned,
+            "has failed": lambda worker: job.attempts > 0 and not has_come_back and worker.has_failed,
+        }
         for flaw, doubt in preferences.items():
             least_busy = min(free, key=by_load)
             least_doubt = min(map(doubt, free))
             self.note(f"start avoids a worker that {flaw}", doubt(least_busy) > least_doubt)
+            if not job.has_run:
+                self.note(f"first start avoids a worker that {flaw}", doubt(least_busy) > least_doubt)
             self.note(f"start accepts a worker that {flaw}", least_doubt)
             free = [worker for worker in free if doubt(worker) == least_doubt]
         return min(free, key=by_load)
@@ -634,7 +703,7 @@ class JobModel:
         return negated_priority, max(arrival, turn), arrival
 
     def _start(self, job: Job, worker: Worker) -> None:
-        worker.last_start = next(self.numbers)
+        worker.last_start = self._draw_token()
         job.attempt = Attempt(job, worker, job.place.group, worker.last_start, self.now)
         self.attempts.append(job.attempt)
         job.state = "running"

@@ -88,8 +88,8 @@ class Run:
         self.limits = ["1"]
         self.labels = [""]
 
-    async def add(self, kind: str, label: str = "", size: int = 0, key: float = 0) -> float:
-        key = key or len(self.actions) + 1
+    async def add(self, kind: str, label: str = "", size: int = 0) -> float:
+        key = len(self.actions) + 1
         is_good = kind == "good"
         self.actions[key] = self.random.choice(ACTIONS.split()) if is_good else "BACKUP"
         limit = self.random.choice(self.limits)
@@ -219,8 +219,8 @@ class Run:
         self.sizes.append(200_000)
 
     async def poison(self) -> None:
-        """A job uses all its attempts, and JSON cannot hold its key."""
-        await self.add("poison", "healthy", key=inf)
+        """A job uses all its attempts."""
+        await self.add("poison", "healthy")
         await trio.sleep(7)
 
     async def odd_values(self) -> None:

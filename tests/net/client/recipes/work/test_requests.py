@@ -243,7 +243,7 @@ def test_worker_hands_back_the_attempts_whose_start_would_exceed_the_rate(bench:
             await wait_for_counts(bench.db, running=3)
             release()
             await trio.sleep(0.2)
-            assert bench.starts == [(0, 1), (1, 1)]
+            assert bench.starts == [(0, 1), (3, 1)]
             await wait_for_counts(bench.db, jobs=0)
         assert sorted(bench.starts) == [(key, 1) for key in range(4)]
 

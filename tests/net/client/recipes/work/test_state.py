@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import inf
 
 from tercet.net.client.recipes.work.state import STUCK_TTLS, STUCK_TTLS_WITH_WORK, WorkerState
-from tercet.net.statemachine.jobs.methods import Report
 from tercet.net.statemachine.jobs.options import STEPS_MAX
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.statemachine.jobs.workers import Report
 
 
 def running(*tokens: int, slots: int = 2) -> WorkerState[str]:

@@ -23,8 +23,8 @@ from tercet.net.client.recipes.work.worker import first_error
 from tercet.net.client.rpc.errors import rpc_error
 from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.common.wakeup import WaitList
-from tercet.net.statemachine.jobs.methods import Report
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.statemachine.jobs.workers import Report
 from tercet.net.telemetry.client_metrics import ClientMetrics
 from tercet.net.world import World
 
