@@ -1,0 +1,40 @@
+"""Run a user's task, for both ``Client.spread`` and ``Client.work``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from tercet.net.common.exception_groups import only_leaf
+from tercet.net.world import World
+
+from ..bridges.bridge import TaskNotAsync
+from .mutex import LockHandle
+from .task_errors import is_bug
+from .task_log import TaskLog
+
+
+async def call_task(
+    task: Callable[[], Awaitable[object]], name: str, held: LockHandle, scope: trio.CancelScope, *,
+    world: World, log: TaskLog, on_failure: Callable[[ExceptionGroup[Exception]], None],
+) -> None:  # fmt: skip
+    """Run ``task`` in ``scope``. If it has a bug, a simulated test fails.
+
+    Args:
+        name: The words for the task in a message.
+        on_failure: Receives the exceptions of the task, also if a cancellation then propagates.
+
+    Raises:
+        TypeError: The task is not async.
+    """
+    try:
+        with scope, log.running(held, name):
+            await task()
+    except* TaskNotAsync as group:
+        # A plain TypeError, so that an enclosing block does not blame its own task.
+        raise TypeError(str(only_leaf(group))) from None
+    except* Exception as group:  # a cancellation in the same group passes
+        on_failure(group)
+        if is_bug(group):
+            world.report_bug(name, only_leaf(group))
