@@ -10,6 +10,12 @@ import pytest
 import trio
 
 import tercet
+from tercet.core.command import Command
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
 
@@ -230,6 +236,32 @@ def test_commands_that_time_out_move_the_leadership_from_a_narrow_leader() -> No
 
     succeeded = trio.Event()
     tercet.SimulatedWorld(1, members=3, machines=[Notes]).run(main)
+
+
+def test_leader_appends_no_proposal_between_the_transfers_that_drain_its_log() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(3)
+        leader = cluster.leader()
+        assert leader is not None
+        replica = cluster.replicas[leader]
+        follower = cluster.replicas[next(name for name in cluster.names if name != leader)]
+        replica.transfer_leadership = lambda target: None  # as if each transfer had just timed out
+        for link in sim.network.links([leader], cluster.names):
+            link.bytes_per_second = 10_000
+        replica.requests.propose_internal(Command.PUT, put_request(100_000), lambda _: None)
+        for _ in range(3):
+            follower.links.blocked_count += 1  # so that it blames the leader
+            await sim.sleep(0.3)
+        last_index = replica.state.log.last_index
+        for member in (replica, follower):
+            member.requests.propose_internal(Command.PUT, put_request(1), lambda _: None)
+        await sim.sleep(5)
+        assert replica.state.commit_index < last_index == replica.state.log.last_index
+
+    def put_request(size: int) -> bytes:
+        return rpc.PutRequest(key=b"key", value=bytes(size)).SerializeToString()
+
+    in_cluster(test, members=3)
 
 
 def test_burst_costs_no_lease_on_a_follower_that_is_still_receiving_it() -> None:
