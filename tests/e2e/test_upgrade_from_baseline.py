@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -16,10 +17,11 @@ import tercet
 from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
 
-from tests.support.e2e import shop
+from tests.support.e2e import running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
-from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.e2e.running_jobs import Deliveries
 from tests.support.e2e.shop import Shop
 from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
 from tests.support.net.statemachine import jobs
@@ -177,6 +179,53 @@ def test_upgrade_and_rollback_lose_no_write(
         print(
             f"{len(writer.acknowledged)} puts, {len(writer.failures)} failed; {len(cluster.sales)} commands"
         )
+
+
+@contextmanager
+def working(build: Path, node: str, cluster: Cluster) -> Iterator[None]:
+    """Run a worker of ``Deliveries`` in a process of a build."""
+    endpoints = [member.endpoint for member in cluster.members]
+    command = [str(build), "-P", running_jobs.__file__, node, *endpoints]
+    with subprocess.Popen(command, env=environment()) as worker:
+        try:
+            yield
+            assert worker.poll() is None
+        finally:
+            worker.kill()
+
+
+def test_jobs_run_on_workers_of_both_builds_during_an_upgrade_and_a_rollback(
+    baseline: Path, tmp_path: Path
+) -> None:
+    flags = (*MACHINE_FLAGS, "--machine", f"{running_jobs.__file__}:Deliveries")
+    cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", *flags))
+    first, second, _ = members = cluster.members
+
+    def lead_until_both_workers_finish_jobs(leader: Member) -> None:
+        cluster.elect(leader)
+        with connect(*members) as db:
+            before = db.call(Deliveries.finished_by_node)
+            wait_until(
+                f"both workers finish jobs under {leader.name}",
+                lambda: all(
+                    count > before[node] + 2 for node, count in db.call(Deliveries.finished_by_node).items()
+                ),
+            )
+
+    with cluster, working(baseline, "old", cluster), working(CURRENT, "new", cluster):
+        assert first.http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
+        with connect(*members) as db:
+            db.call(Deliveries.start, ["old", "new"])
+        upgrades = [(member, CURRENT) for member in members]
+        for member, build in [*upgrades[:2], (first, baseline), (second, baseline), *upgrades]:
+            cluster.restart(member, build)
+            lead_until_both_workers_finish_jobs(member)
+        with connect(*members) as db:
+            db.call(Deliveries.stop)
+            wait_until("the table is empty", lambda: not db.call(Deliveries.unfinished))
+        cluster.check_members()
+        for member in members:
+            assert "Traceback" not in member.log
 
 
 QUEUE_WITHOUT_JOBS = """
