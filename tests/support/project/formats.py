@@ -79,7 +79,7 @@ EXEMPT = {
     "another project's format": """core/etcd/ core/wire/grpc core/wire/http2/ net/common/portable net/proxies/
         net/membership/discovery net/server/http/ net/server/v2/ net/tls/""",
     "for users": "core/trace net/cli/ net/client/ net/membership/recovery_hints net/telemetry/",
-    "only in memory": "core/raft/log core/raft/state",
+    "only in memory": "core/raft/log core/raft/state net/replica/verdict",
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
         net/statemachine/admin/job_descriptions net/statemachine/admin/preview""",
