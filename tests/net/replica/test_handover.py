@@ -40,6 +40,17 @@ class Leader:
     def commit(self) -> None:
         self.state = replace(self.state, commit_index=self.state.log.last_index)
 
+    def acknowledge(self, member_id: int) -> None:
+        """Commit the log, which only this follower has."""
+        self.commit()
+        leadership = self.state.leadership
+        assert leadership is not None
+        progress = tuple(
+            replace(peer, match_index=self.state.log.last_index) if peer.node_id == member_id else peer
+            for peer in leadership.progress
+        )
+        self.state = replace(self.state, leadership=replace(leadership, progress=progress))
+
     def run(self, seconds: int, own: Leading, voters: Voters) -> list[int]:
         """Tick once a second, and return the successors."""
         successors = []
@@ -105,6 +116,17 @@ def test_transfer_continues_until_the_log_has_drained_although_the_blame_ends() 
     assert member.run(30, COMMITS_LATE, (LATE, FINE, LATE)) == [2] * 30
     member.commit()
     assert member.run(10, PROMPT, (LATE, FINE, LATE)) == [0] * 10
+    assert not member.handover.is_draining
+
+
+@pytest.mark.parametrize(("own", "successors"), [(COMMITS_LATE, [3, 0, 0]), (PROMPT, [0, 0, 0])])
+def test_only_a_late_leader_finally_transfers_to_any_voter_that_has_its_log(
+    own: Leading, successors: list[int]
+) -> None:
+    member = Leader()
+    assert member.run(1, own, (FINE, LATE, BLAMES)) == [2]
+    member.acknowledge(3)
+    assert member.run(3, PROMPT, (FINE, LATE, BLAMES)) == successors
     assert not member.handover.is_draining
 
 

@@ -238,6 +238,10 @@ def test_commands_that_time_out_move_the_leadership_from_a_narrow_leader() -> No
     tercet.SimulatedWorld(1, members=3, machines=[Notes]).run(main)
 
 
+def put_request(size: int) -> bytes:
+    return rpc.PutRequest(key=b"key", value=bytes(size)).SerializeToString()
+
+
 def test_leader_appends_no_proposal_between_the_transfers_that_drain_its_log() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(3)
@@ -258,8 +262,24 @@ def test_leader_appends_no_proposal_between_the_transfers_that_drain_its_log() -
         await sim.sleep(5)
         assert replica.state.commit_index < last_index == replica.state.log.last_index
 
-    def put_request(size: int) -> bytes:
-        return rpc.PutRequest(key=b"key", value=bytes(size)).SerializeToString()
+    in_cluster(test, members=3)
+
+
+def test_narrow_leader_gives_way_although_its_first_choice_gets_the_log_last() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(3)
+        leader = cluster.leader()
+        assert leader is not None
+        blaming, preferred = (name for name in cluster.names if name != leader)
+        for name, bytes_per_second in ((blaming, 10_000), (preferred, 7000)):
+            (link,) = sim.network.links([leader], [name])
+            link.bytes_per_second = bytes_per_second
+        cluster.replicas[leader].requests.propose_internal(Command.PUT, put_request(110_000), lambda _: None)
+        for _ in range(3):
+            cluster.replicas[blaming].links.blocked_count += 1
+            await sim.sleep(0.3)
+        await sim.sleep(13)  # the blame ends before the log has drained
+        assert cluster.leader() == blaming
 
     in_cluster(test, members=3)
 
