@@ -18,7 +18,7 @@ BLAMES = Report(grade=Grade.FAILING, blames_leader=True)
 SLOW = Report(delay_ms=2000)
 PROMPT = Leading()
 COMMITS_LATE = Leading(commits_late=True)
-Voters = tuple[Report | None, ...]  # of the members 1 to 3; None for one that is silent
+Voters = tuple[Report | None, ...]  # of the members from 1 on; None for one that is silent
 
 
 def reports_of(voters: Voters, now_ms: int = 0) -> Reports:
@@ -30,10 +30,10 @@ def reports_of(voters: Voters, now_ms: int = 0) -> Reports:
 
 
 class Leader:
-    """Member 1, which leads three voters and has an uncommitted entry."""
+    """Member 1, which leads ``voters`` and has an uncommitted entry."""
 
-    def __init__(self) -> None:
-        self.state: RaftState = leader().state
+    def __init__(self, voters: tuple[int, ...] = (1, 2, 3)) -> None:
+        self.state: RaftState = leader(voters=voters).state
         self.handover = Handover(TIMING)
         self.now_ms = 0
 
@@ -41,7 +41,7 @@ class Leader:
         self.state = replace(self.state, commit_index=self.state.log.last_index)
 
     def acknowledge(self, member_id: int) -> None:
-        """Commit the log, which only this follower has."""
+        """Commit the log, and record that this follower has it."""
         self.commit()
         leadership = self.state.leadership
         assert leadership is not None
@@ -127,6 +127,24 @@ def test_only_a_late_leader_finally_transfers_to_any_voter_that_has_its_log(
     assert member.run(1, own, (FINE, LATE, BLAMES)) == [2]
     member.acknowledge(3)
     assert member.run(3, PROMPT, (FINE, LATE, BLAMES)) == successors
+    assert not member.handover.is_draining
+
+
+def test_final_transfer_avoids_a_slow_voter() -> None:
+    reports = (FINE, LATE, BLAMES, FINE, SLOW)
+    member = Leader(voters=(1, 2, 3, 4, 5))
+    assert member.run(1, COMMITS_LATE, reports) == [4]
+    member.acknowledge(3)
+    member.acknowledge(5)
+    assert member.run(1, PROMPT, reports) == [3]
+
+
+def test_drain_ends_with_the_leadership() -> None:
+    member = Leader()
+    member.run(1, COMMITS_LATE, (LATE, LATE, BLAMES))
+    assert member.handover.is_draining
+    member.state = replace(member.state, leadership=None, leader_id=2)
+    member.run(1, PROMPT, ())
     assert not member.handover.is_draining
 
 
