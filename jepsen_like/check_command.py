@@ -17,11 +17,12 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from tercet.net.common.user_files import COMPRESSION_SUFFIXES, read_content
+
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.evidence import count_outcomes, format_outcomes, missing_evidence
 from .checkers.verdict import EXIT_CODES, Limits, Outcomes, Status, Verdict, worst
 from .file_hints import file_hint
-from .history.compression import SUFFIXES, decompress
 from .history.edn import parse
 from .history.format import History, NemesisEvent, Operation, Scalar, Term
 from .history.readers import FORMATS, INCOMPLETE, JEPSEN_FORMATS, detect, read_history, scalar
@@ -216,7 +217,7 @@ def _check_file_against_class(
 ) -> _Checked:
     from .testing.model_file import check_against_class  # imported lazily, as above
 
-    history = read_history(decompress(path.read_bytes()), format_, has_own_model=True)
+    history = read_history(read_content(path), format_, has_own_model=True)
     with redirect_stdout(sys.stderr):
         verdict = check_against_class(history, factory, limits)
     if verdict.verdict == "valid":
@@ -234,7 +235,7 @@ def _check_file(
     core: bool,
 ) -> _Checked:
     """Read and check a file. The verdict is unknown if it may depend on a wrong guess about the model."""
-    data = decompress(path.read_bytes())
+    data = read_content(path)
     format_ = format_ or detect(data)
     history = read_history(data, format_, partial(validate_operation, model))
     if history.header.model == "counter" and model is None:
@@ -410,7 +411,7 @@ def _inputs_among(paths: list[Path], visited: set[Path]) -> Iterator[_Input]:
 
 
 def _without_compression_suffix(path: Path) -> Path:
-    return path.with_suffix("") if path.suffix in SUFFIXES else path
+    return path.with_suffix("") if path.suffix in COMPRESSION_SUFFIXES else path
 
 
 def _print_json(path: Path, verdict: Verdict, history: History | None, cpu_seconds: float) -> None:

@@ -26,6 +26,7 @@ from types import MappingProxyType
 
 import msgspec
 
+from tercet.net.common.user_files import UnusableFile, read_text
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.nemesis import PROXY_FAULT
 from tercet.sim.faults.schedules import format_fault
@@ -171,7 +172,9 @@ def load_plan(directory: Path) -> Plan:
     """Return the plan of a stored run. Raise ``ValueError`` if it is missing or unreadable."""
     path = directory / "plan.json" if directory.is_dir() else directory
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        return msgspec.json.decode(read_text(path), type=Plan)
+    except UnusableFile as error:
+        raise ValueError(f"cannot read {path}: {error}") from error
     except (OSError, msgspec.MsgspecError) as error:
         raise _unreadable_run(directory, path, error) from error
 

@@ -10,8 +10,8 @@ Source: the docstrings of ``knossos.history``, ``jepsen.independent`` and ``jeps
 
 from __future__ import annotations
 
-import codecs
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -81,7 +81,7 @@ def detect(data: bytes) -> str:
     """Return the format of a recording, one of ``FORMATS``; raise ``ValueError`` if it has none of them."""
     if is_sequence(data):
         return "cbor"
-    data = _without_bom(data)
+    data = data.removeprefix(BOM_UTF8)
     if not data.strip():
         raise ValueError("the file is empty")
     if _EDN_START.match(data):
@@ -112,9 +112,9 @@ def read_history(
     if format_name == "cbor":
         return decode(data, validate)
     if format_name == "tercet":
-        return decode_lines(data, validate)
+        return decode_lines(data.removeprefix(BOM_UTF8), validate)
     if format_name in JEPSEN_FORMATS:
-        text = _without_bom(data).decode(errors="replace").replace("\r\n", "\n")
+        text = re.sub(r"\r\r?\n", "\n", data.decode("utf-8-sig", errors="replace"))
         if format_name == "jepsen":
             return _read_log(text, validate, has_own_model=has_own_model)
         forms = parse(text) if format_name == "edn" else parse_events(text)
@@ -125,13 +125,6 @@ def read_history(
 def scalar(form: Form) -> Scalar:
     """Return an EDN form as the value of a register: collections become a ``Term``."""
     return Term(to_text(form)) if isinstance(form, list | Map) else form
-
-
-def _without_bom(data: bytes) -> bytes:
-    """Remove a byte order mark. Convert UTF-16, in which PowerShell redirects output, to UTF-8."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16", errors="replace").encode()
-    return data.removeprefix(codecs.BOM_UTF8)
 
 
 def _require_decodable(events: list[_Event], text: str) -> None:

@@ -21,6 +21,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from tercet.net.common.user_files import UnusableFile, read_text
+
 from .format import (
     Comparison,
     History,
@@ -227,7 +229,10 @@ def _read_clients(directory: Path) -> tuple[list[_Call], list[_Watch], list[int]
 
 def _read(path: Path, kind: type[T]) -> Iterator[T]:
     """Yield the values of a file of concatenated JSON values."""
-    text = path.read_text(encoding="utf-8")
+    try:
+        text = read_text(path)
+    except UnusableFile as error:
+        raise ValueError(f"{path.parent.name}/{path.name}: {error}") from None
     decoder = json.JSONDecoder()
     end = 0
     while (first_character := _NOT_SPACE.search(text, end)) is not None:

@@ -31,6 +31,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
+from tercet.net.common.user_files import read_source
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import StateMachineError
 from tercet.sim.common.violation import Checker, Violation
@@ -117,6 +118,7 @@ def load_workload(file: str) -> ModuleType:
     module = module_from_spec(spec)
     sys.modules[name] = module
     try:
+        read_source(path)  # for UTF-16, Python would only report null bytes
         with redirect_stdout(sys.stderr):
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:

@@ -70,9 +70,10 @@ def _decode_peers(data: bytes) -> StoredPeers | None:
 
 
 def _decode_number(data: bytes) -> int:
-    if not data.strip().isdigit():
+    text = data.decode("utf-8-sig")  # an operator repairs these files with an editor
+    if not text.strip().isdigit():
         raise ValueError("it is no number")
-    return int(data)
+    return int(text)
 
 
 def _encode_number(number: int) -> bytes:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from ..common.secret_variables import SECRET, SECRET_FILE
+from ..common.user_files import UnusableFile, open_text
 from .memory_files import MemoryFiles
 from .settings import ClientTls, TlsError, TlsSettings
 
@@ -146,10 +147,10 @@ def _read(path: str) -> Secret:
     source = f"the file {path} ({SECRET_FILE})"
     # Errors are raised outside the ``except`` block, because their context would hold the path or the bytes.
     try:
-        with open(path, encoding="utf-8-sig") as file:
+        with open_text(path) as file:
             text = file.read(_FILE_BYTES_MAX + 1)
-    except UnicodeDecodeError:
-        error = f"{source} is not UTF-8 text: save it in that encoding"
+    except UnusableFile as problem:
+        error = f"cannot read {source}: {problem}"
     except OSError as problem:
         error = f"cannot read {source}: {problem.strerror}"
         if _RESEMBLES_SECRET.fullmatch(path):

@@ -8,6 +8,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
+from tercet.net.common.user_files import UnusableFile, read_source
 from tercet.sim.model.lab.server import Server
 
 
@@ -21,10 +22,13 @@ def load_server(file: Path) -> type[Server]:
     The file's directory is added to ``sys.path``.
 
     Raises:
-        BadProgram: The file defines no server or several, or raises an exception.
+        BadProgram: The file is not text, defines no server or several, or raises an exception.
         OSError: The file cannot be read.
     """
-    source = file.read_bytes()
+    try:
+        source = read_source(file)
+    except UnusableFile as error:
+        raise BadProgram(str(error)) from None
     spec = spec_from_file_location(file.stem, file)
     if spec is None:
         raise BadProgram("expected a Python file whose name ends in .py")

@@ -13,6 +13,7 @@ import msgspec
 import yaml
 
 from tercet.core.suggest import unknown_name_message
+from tercet.net.common.user_files import UnusableFile, read_text
 from tercet.reports.i18n import LANGUAGES
 from tercet.reports.player.page import LocalizedText
 
@@ -286,10 +287,9 @@ def load_lesson(name: str) -> Lesson:
             unknown_name_message("lesson", name, (*(lesson.name for lesson in lessons), "your own FILE.yaml"))
         )
     try:
-        return parse_lesson(path.read_text(encoding="utf-8"), path.stem, name)
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise BadLesson("this is not UTF-8 text; save the lesson as YAML in UTF-8", line, name) from None
+        return parse_lesson(read_text(path), path.stem, name)
+    except UnusableFile as error:
+        raise BadLesson(str(error), file=name) from None
     except OSError as error:
         raise BadLesson(f"cannot read the file: {error.strerror}", file=name) from None
 

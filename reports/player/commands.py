@@ -15,6 +15,7 @@ import click
 from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
+from tercet.net.common.user_files import UnusableFile, read_content
 from tercet.sim.common.output_files import OutputFile
 
 from ..i18n import render_phrase
@@ -48,8 +49,8 @@ def _read(files: tuple[Path, ...]) -> Trace:
     traces = []
     for file in files:
         try:
-            traces.append(load_trace(file.read_bytes()))
-        except (OSError, BadTrace) as problem:
+            traces.append(load_trace(read_content(file)))
+        except (OSError, UnusableFile, BadTrace) as problem:
             text = problem.strerror if isinstance(problem, OSError) else str(problem)
             click.echo(f"tercet trace: {file}: {text}{file_hint(file)}", err=True)
             sys.exit(2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import subprocess
 import sys
@@ -64,13 +65,20 @@ def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Pat
         assert call("ballots.count") == 4000
 
         (tmp_path / "cut.jsonl").write_bytes(b"".join(lines[:-1]))
-        assert "truncated in line 2503. Nothing was changed" in ctl("import cut.jsonl ballots --replace", 3)
+        assert "truncated after line 2502. Nothing was changed" in ctl(
+            "import cut.jsonl ballots --replace", 3
+        )
         assert "--replace" in ctl("import votes.jsonl ballots", 1)
         assert "--yes" in ctl("delete ballots", 128)
         assert call("ballots.count") == 4000
         assert "Its class is still deployed" in ctl("delete ballots --yes")
         assert call("ballots.count") == 0
 
-        assert ctl("import votes.jsonl ballots") == "Imported ballots from votes.jsonl (rows: 2501)\n"
+        assert "save the pipe's data in a file" in ctl("import /dev/stdin ballots", 3)
+        from_windows = b"".join(lines).decode().replace("\n", "\r\n")
+        (tmp_path / "wide.jsonl").write_bytes(from_windows.encode("utf-16"))
+        assert "cannot import wide.jsonl: the file is in UTF-16" in ctl("import wide.jsonl ballots", 3)
+        (tmp_path / "votes.gz").write_bytes(gzip.compress(from_windows.encode("utf-8-sig")))
+        assert ctl("import votes.gz ballots") == "Imported ballots from votes.gz (rows: 2501)\n"
         ctl("export ballots again.jsonl")
         assert (tmp_path / "again.jsonl").read_bytes().splitlines(keepends=True)[1:-1] == lines[1:-1]

@@ -17,8 +17,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.jepsen_like import check_command
-from tercet.jepsen_like.history import compression, edn
+from tercet.jepsen_like.history import edn
 from tercet.jepsen_like.history.format import encode
+from tercet.net.common import user_files
 from tercet.reports.run.report import render_history_report
 
 from tests.support.paths import ROOT
@@ -229,7 +230,7 @@ def test_crash_of_a_client_completes_its_operation_as_indeterminate(check: Check
     assert check(before + crash.format(7) + after)[0] == "unknown"
 
 
-@pytest.mark.parametrize("encoding", ["gbk", "utf-16", "utf-8-sig"])
+@pytest.mark.parametrize("encoding", ["gbk", "utf-8-sig"])
 def test_messages_may_be_in_any_encoding(check: Check, encoding: str) -> None:
     log = written(STALE, "console") + "WARN jepsen.checker: \u9519\u8bef\n"
     maps = written(STALE) + '{:process :nemesis :type :info :f :kill :value "\u9519\u8bef"}\n'
@@ -455,7 +456,7 @@ def test_compressed_history_is_checked_unless_truncated_or_too_large(
     data = compress(written(STALE).encode())
     assert check(data)[0] == "invalid"
     assert "cannot decompress" in check(data[:-5])[1]
-    monkeypatch.setattr(compression, "BYTES_MAX", 100)
+    monkeypatch.setattr(user_files, "CONTENT_BYTES_MAX", 100)
     assert "exceeds 100 bytes" in check(data)[1]
 
 

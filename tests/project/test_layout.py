@@ -47,7 +47,7 @@ NOT_DRIVERS = {
     "net/tls/authority.py",
     "net/tls/load_pem.py",
     "net/tls/commands.py",
-    "net/tls/secret.py",  # it reads a file before a World exists, and a simulation has no secret
+    "net/common/user_files.py",  # for the tools, and for what a member reads before a World exists
     "net/cli/process.py",
     "net/common/command_hints.py",
     "net/server/failpoints.py",

@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from struct import Struct as Layout
 from typing import Final
 
@@ -20,6 +21,7 @@ from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.snapshot import Export
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
+from tercet.net.common.user_files import START_BYTES, unreadable_form
 from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
@@ -48,9 +50,11 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
         directory: Directory for the temporary file; None uses the system default.
 
     Raises:
-        Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member.
+        Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member, or
+            is empty, compressed or a pipe.
         UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
+    _reject_unreadable_form(path)
     _reject_etcd_path(path)
     if os.path.isdir(path):
         check_data_format(path)
@@ -66,6 +70,20 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
             file.write(piece)
         file.flush()
         yield file.name
+
+
+def _reject_unreadable_form(path: str) -> None:
+    """Raise ``Failure`` for a file that would otherwise be reported as a truncated or damaged snapshot."""
+    try:
+        if Path(path).is_fifo():
+            raise Failure(ERROR, f"{path} is a pipe: save the snapshot in a file first")
+        with open(path, "rb") as file:
+            start = file.read(START_BYTES)
+    except OSError:
+        return  # it is a data directory, or the command reports the error in etcd's words
+    problem = unreadable_form(start) if start else "the file is empty"
+    if problem:
+        raise Failure(ERROR, f"{path}: {problem}")
 
 
 def _reject_etcd_path(path: str) -> None:

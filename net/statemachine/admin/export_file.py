@@ -6,7 +6,8 @@
 
 ``value`` shows the stored msgpack as JSON (``preview``). Where encoding that JSON would not give the same
 bytes, the line also has ``raw``, in base64, which an import prefers. Likewise, ``raw_key`` accompanies a
-``key`` that is not a plain string or integer. The checksum covers all bytes before its line.
+``key`` that is not a plain string or integer. The checksum covers all bytes before its line, as they
+were written. Git and editors may change the white space around a line, so the reader restores it first.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any, BinaryIO, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TextIO, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType, json, msgpack
@@ -29,7 +30,7 @@ from ..rows.table_keys import KeyCodec, decode_key
 from .preview import complete_json
 
 EXPORT_FORMAT: Final = 1
-_LINE_BYTES_MAX: Final = 256 << 20
+_LINE_CHARACTERS_MAX: Final = 256 << 20
 _TRAILER: Final = re.compile(rb'\{"sha256": ?"([0-9a-f]{64})"\}\n')
 _KEY_CODECS: Final = {kind: KeyCodec(kind, "a table") for kind in (str, int)}
 _CODEC_ERRORS: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
@@ -183,18 +184,28 @@ class ExportWriter:
 class ExportReader:
     """Reads a file once, a line at a time. The constructor and ``rows`` raise ``DamagedExport``."""
 
-    def __init__(self, file: BinaryIO) -> None:
-        """Read and decode the file's header. The rows are read later."""
+    def __init__(self, file: TextIO) -> None:
+        """Read and decode the header of a file from ``user_files.open_text``. The rows are read later."""
         self._file = file
         self._digest = sha256()  # of the lines that have been decoded
         self._line_number = 0  # of the last line that was read, from 1
-        header = self._hash_and_decode(self._read_line(), json.Decoder(_Header))
+        self._is_line_complete = True  # whether that line has its line break
+        header = self._read_header()
         self.machine = header.machine
         self.row_count = header.rows
         self.time_shift = header.time_shift  # ``Time.shift`` of the exporting cluster
         self.schema = self._stored_bytes(header.schema)  # in msgpack
         #: The SHA-256 of the file in hexadecimal digits. It is known once ``rows`` has ended.
         self.checksum = ""
+
+    def _read_header(self) -> _Header:
+        line = self._read_line()
+        if not line:
+            raise DamagedExport("it is empty")
+        if b'"tercet-machine"' not in line:
+            start = line.decode().rstrip()[:40]
+            raise DamagedExport(f"it starts with {start!r}, not with the header that 'machine export' writes")
+        return self._hash_and_decode(line, json.Decoder(_Header))
 
     def rows(self) -> Iterator[tuple[str, bytes, bytes]]:
         """Yield the group, the key and the value of each row.
@@ -205,6 +216,8 @@ class ExportReader:
         count = 0
         while True:
             line = self._read_line()
+            if not line:
+                raise DamagedExport(f"it is truncated after line {self._line_number}")
             # The trailer is the last line, which has the checksum of all earlier ones.
             trailer = _TRAILER.fullmatch(line)
             if trailer is not None:
@@ -227,19 +240,23 @@ class ExportReader:
         """Check the file against the ``checksum`` in its last line, and its ``count`` of rows."""
         if checksum != self._digest.hexdigest():
             raise DamagedExport("its checksum does not match: it was damaged or edited")
-        if self._file.read(1):
-            raise DamagedExport(f"it continues after the checksum in line {self._line_number}")
+        if self._read_line():
+            raise DamagedExport(f"it continues after the checksum, in line {self._line_number}")
         if count != self.row_count:
             raise DamagedExport(f"it has {count:,} rows, but its first line announces {self.row_count:,}")
         self.checksum = checksum
 
     def _read_line(self) -> bytes:
-        """Return the next line. Raises ``DamagedExport`` if the file ends inside it, or it is too long."""
-        line = self._file.readline(_LINE_BYTES_MAX)
-        self._line_number += 1
-        if not line.endswith(b"\n"):
-            raise DamagedExport(f"it is truncated in line {self._line_number}")
-        return line
+        """Return the next line that is not blank, as the writer has hashed it; b"" at the end of the file."""
+        while line := self._file.readline(_LINE_CHARACTERS_MAX):
+            self._line_number += 1
+            if len(line) == _LINE_CHARACTERS_MAX:
+                raise DamagedExport(f"line {self._line_number} is too long")
+            self._is_line_complete = line.endswith("\n")
+            content = line.strip(" \t\n")
+            if content:
+                return content.encode() + b"\n"
+        return b""
 
     def _hash_and_decode(self, line: bytes, decoder: json.Decoder[_Line]) -> _Line:
         """Add a line to the checksum, and decode it."""
@@ -247,6 +264,8 @@ class ExportReader:
         try:
             return decoder.decode(line)
         except _CODEC_ERRORS as problem:
+            if not self._is_line_complete:
+                raise DamagedExport(f"it is truncated in line {self._line_number}") from None
             raise DamagedExport(f"line {self._line_number} is not valid: {problem}") from None
 
     def _stored_bytes(self, value: _Value) -> bytes:

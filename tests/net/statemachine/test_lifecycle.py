@@ -6,6 +6,7 @@ import io
 import json
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 import trio
@@ -23,8 +24,9 @@ from tercet.core.wire.proto.machines_pb2 import (
     ManageRequest,
     ManageResponse,
 )
+from tercet.net.common.user_files import open_text
 from tercet.net.server.services.machine_export import export_messages
-from tercet.net.statemachine.admin import lifecycle
+from tercet.net.statemachine.admin import export_file, lifecycle
 from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.evolution.conversion import stamp_prefix
 from tercet.net.statemachine.rows.table_keys import KeyCodec
@@ -42,6 +44,7 @@ from tests.support.net.statemachine.operations import (
     send,
     send_rows,
 )
+from tests.support.saved_files import READABLE
 
 
 @dataclass
@@ -380,7 +383,7 @@ def written(rows: list[MachineRow]) -> bytes:
 
 
 def read(data: bytes) -> list[MachineRow]:
-    rows = ExportReader(io.BytesIO(data)).rows()
+    rows = ExportReader(io.StringIO(data.decode())).rows()
     return [MachineRow(group=group, key=key, value=value) for group, key, value in rows]
 
 
@@ -425,6 +428,32 @@ def test_file_shows_long_values_completely_and_plain_rows_without_base64() -> No
 def test_file_that_is_truncated_changed_or_extended_anywhere_is_rejected() -> None:
     data = written([MachineRow(key=b"a", value=b"\x01"), MachineRow(key=b"b", value=encode(b"x"))])
     changed = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(len(data))]
-    for damaged in (*(data[:at] for at in range(len(data))), *changed, data + b"\n", data + data):
+    truncated = [data[:at] for at in range(len(data.rstrip()))]
+    for damaged in (*truncated, *changed, data + b"\n0", data + data):
         with pytest.raises(DamagedExport):
+            read(damaged)
+
+
+@pytest.mark.parametrize("form", READABLE)
+def test_file_that_an_editor_has_saved_has_the_same_rows_and_checksum(tmp_path: Path, form: str) -> None:
+    rows = [MachineRow(key=b" a\r\n", value=encode("\ufeff \r\n\u2028\x85 "))]
+    data = written(rows)
+    (tmp_path / "export").write_bytes(READABLE[form](data))
+    with open_text(tmp_path / "export") as file:
+        reader = ExportReader(file)
+        assert list(reader.rows()) == [("", rows[0].key, rows[0].value)]
+    assert reader.checksum == json.loads(data.splitlines()[-1])["sha256"]
+
+
+def test_error_names_what_is_wrong_with_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(export_file, "_LINE_CHARACTERS_MAX", 200)
+    data = written([MachineRow(key=b"a", value=encode("b c"))])
+    for damaged, cause in (
+        (b"\n", "it is empty"),
+        (b"name,count\n", "it starts with 'name,count', not with the header"),
+        (data[:-5], "it is truncated in line 3"),
+        (data.replace(b"b c", b"b  c"), "checksum does not match"),
+        (data.replace(b"b c", b"b" * 200), "line 2 is too long"),
+    ):
+        with pytest.raises(DamagedExport, match=cause):
             read(damaged)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import BinaryIO, Final, TypeAlias
+from typing import Final, TextIO, TypeAlias
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
@@ -18,6 +19,7 @@ from tercet.core.errors import TercetError, Unavailable
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
+from tercet.net.common.user_files import UnusableFile, open_text
 from tercet.net.real.part_file import PartFile
 from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.admin.lifecycle import ROWS_MAX, SUPERSEDED
@@ -201,9 +203,12 @@ def import_(context: Context) -> None:
     context.require(len(context.arguments) in (1, 2), "machine import needs FILE [NAME]")
     path = context.arguments[0]
     _check_format_and_settings(context)
+    advice = "Nothing was changed"
     try:
-        with open(path, "rb") as file, _progress_bar() as show:
-            request = _verify(file, path, show)
+        with open_text(path) as file, _progress_bar() as show:
+            if not os.path.isfile(path):
+                raise UnusableFile("an import reads its input twice, so save the pipe's data in a file first")
+            request = _verify(file, show)
             if len(context.arguments) == 2:
                 request.machine = context.arguments[1]
             name = request.machine
@@ -215,6 +220,8 @@ def import_(context: Context) -> None:
             file.seek(0)
             with _operation(context, request, show, advice) as operation:
                 response = _send_rows(operation, ExportReader(file), show)
+    except (DamagedExport, UnusableFile) as problem:
+        raise Failure(INVALID_INPUT, f"cannot import {path}: {problem}. {advice}") from None
     except OSError as problem:
         raise Failure(IO, f"read {path}: {reason(problem)}") from None
     text = f"Imported {name} from {path} (rows: {request.row_count})"
@@ -223,17 +230,14 @@ def import_(context: Context) -> None:
     )
 
 
-def _verify(file: BinaryIO, path: str, show: _ShowProgress) -> rpc.ManageRequest:
-    """Read the whole file, and return the request that starts its import."""
-    try:
-        reader = ExportReader(file)
-        size = 0
-        for number, (_, key, value) in enumerate(reader.rows()):
-            size += len(key) + len(value)
-            if number % ROWS_MAX == 0:
-                show("verifying", number, reader.row_count)
-    except DamagedExport as problem:
-        raise Failure(INVALID_INPUT, f"cannot import {path}: {problem}. Nothing was changed") from None
+def _verify(file: TextIO, show: _ShowProgress) -> rpc.ManageRequest:
+    """Read the whole file, and return the request that starts its import. Raises ``DamagedExport``."""
+    reader = ExportReader(file)
+    size = 0
+    for number, (_, key, value) in enumerate(reader.rows()):
+        size += len(key) + len(value)
+        if number % ROWS_MAX == 0:
+            show("verifying", number, reader.row_count)
     return rpc.ManageRequest(
         kind=rpc.ManageRequest.IMPORT,
         machine=reader.machine,

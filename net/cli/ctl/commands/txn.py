@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from codecs import BOM_UTF8
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
@@ -71,7 +72,7 @@ def _read_section(title: str, interactive: bool, read: Callable[[bytes], Item]) 
         line = sys.stdin.buffer.readline()
         if not line.endswith(b"\n"):
             raise Failure(INVALID_INPUT, "EOF")
-        line = line.strip()
+        line = line.removeprefix(BOM_UTF8).strip()
         if not line:
             return items
         items.append(read(line))
