@@ -10,14 +10,18 @@ import os
 import re
 import secrets
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import click
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 
 from ..common import portable
 from .authority import Authority, Pair, to_pkcs12
+from .pem import certificates_in, private_key_in
 from .secret import AUTHORITY_NAME, SECRET_BYTES, find_secret
 
 AUTHORITY_DAYS: Final = 3650
@@ -44,11 +48,27 @@ def _write_file(path: Path, data: bytes, mode: int) -> None:
     portable.sync_name(str(path))
 
 
+def _read_certificates(path: Path) -> bytes:
+    return certificates_in(path.read_bytes(), str(path))
+
+
+@contextmanager
+def _existing_pair(directory: Path, stem: str) -> Iterator[Pair]:
+    """Yield a certificate and its key. If the block cannot use them, its ``ValueError`` names the files."""
+    certificate = directory / f"{stem}.crt"
+    key = directory / f"{stem}.key"
+    pair = Pair(_read_certificates(certificate), private_key_in(key.read_bytes(), str(key)))
+    try:
+        yield pair
+    except (ValueError, UnsupportedAlgorithm) as problem:
+        raise ValueError(f"cannot use {certificate} and {key}: {problem}") from None
+
+
 def _export_for_browser(directory: Path, user: str) -> None:
     """Write a client's certificate and key as a PKCS #12 file, and print its new password."""
-    pair = Pair((directory / f"{user}.crt").read_bytes(), (directory / f"{user}.key").read_bytes())
     password = secrets.token_hex(12)
-    _write_file(directory / f"{user}.p12", to_pkcs12(pair, user, password), 0o600)
+    with _existing_pair(directory, user) as pair:
+        _write_file(directory / f"{user}.p12", to_pkcs12(pair, user, password), 0o600)
     click.echo(f"{directory}/{user}.p12  import it into the browser with the password {password}")
 
 
@@ -57,7 +77,8 @@ def _load_or_create_authority(directory: Path, *, renew: bool) -> Authority:
     certificate = directory / "ca.crt"
     key = directory / "ca.key"
     if certificate.exists() and key.exists():
-        authority = Authority(Pair(certificate.read_bytes(), key.read_bytes()))
+        with _existing_pair(directory, "ca") as pair:
+            authority = Authority(pair)
         if authority.expiry.timestamp() <= time.time():
             raise ValueError(f"the CA {certificate} expired on {authority.expiry.date()}: {_REPLACE_ADVICE}")
         return authority
@@ -71,6 +92,8 @@ def _load_or_create_authority(directory: Path, *, renew: bool) -> Authority:
             f"{certificate} is missing, and --renew needs the cluster's CA: set --out to the directory of its"
             f" ca.crt and ca.key. If they are lost, {_REPLACE_ADVICE}"
         )
+    if key.exists():  # its certificate may have another name, such as ca.pem
+        raise ValueError(f"{certificate} is missing: copy it there, or remove {key} to create a new CA")
     directory.mkdir(parents=True, exist_ok=True)
     authority = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
     _write_pair(directory, "ca", authority.pair)
@@ -96,7 +119,7 @@ def _export_authority(directory: Path) -> Authority:
 def _is_export_of(authorities: list[Authority], path: Path) -> bool:
     """Return whether a CA file has one of the CAs, and otherwise only those of secrets, as in a rotation."""
     try:
-        certificates = x509.load_pem_x509_certificates(path.read_bytes())
+        certificates = x509.load_pem_x509_certificates(_read_certificates(path))
     except ValueError:
         return False
     subjects = {certificate.subject.rfc4514_string() for certificate in certificates}
@@ -184,7 +207,7 @@ def secret() -> None:
 def _check_exported(authority: Authority, directory: Path, users: list[str]) -> None:
     """Name the certificates of earlier secrets. Raise ``ValueError`` for that of one of ``users``."""
     for path in sorted(directory.glob("*.crt")):
-        if path.stem != "ca" and not authority.has_issued(path.read_bytes()):
+        if path.stem != "ca" and not authority.has_issued(_read_certificates(path)):
             message = f"{path} is from an earlier secret: pass --client {path.stem} --renew"
             if path.stem in users:
                 raise ValueError(message)

@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from ..telemetry.metrics import Sample
+from .pem import certificates_in
 from .settings import HasDisk, TlsSettings
 
 #: A certificate is *expiring* for this long, or for the last quarter of its validity if that is shorter.
@@ -40,8 +41,8 @@ def first_expiring(world: HasDisk, ports: Iterable[TlsSettings], now: float) -> 
         source = settings.files.in_use() if settings.files else world
         for path in filter(None, (settings.cert_file, settings.client_cert_file)):
             with suppress(OSError, ValueError, x509.InvalidVersion):
-                own = _parse(source.disk.read(path))
-                trusted = _parse(source.disk.read(ca_file)) if ca_file else ()
+                own = _parse(source.disk.read(path), path)
+                trusted = _parse(source.disk.read(ca_file), ca_file) if ca_file else ()
                 for certificate in _chain(own[0], (*own[1:], *trusted)):
                     expiry = certificate.not_valid_after_utc
                     period = min(
@@ -90,7 +91,7 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
         ):
             if path:
                 try:
-                    certificates = _parse(source.disk.read(path))
+                    certificates = _parse(source.disk.read(path), path)
                     expiry = min(certificate.not_valid_after_utc for certificate in certificates).timestamp()
                 except (OSError, ValueError, x509.InvalidVersion):
                     expiry = 0.0
@@ -102,5 +103,5 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
 
 
 @lru_cache(maxsize=8)  # a CA bundle can have hundreds of certificates
-def _parse(pem: bytes) -> tuple[x509.Certificate, ...]:
-    return tuple(x509.load_pem_x509_certificates(pem))
+def _parse(pem: bytes, path: str) -> tuple[x509.Certificate, ...]:
+    return tuple(x509.load_pem_x509_certificates(certificates_in(pem, path)))

@@ -6,64 +6,41 @@ need no real file system, and a simulated disk can hold certificates.
 
 from __future__ import annotations
 
-import re
 import ssl
+from typing import Final
 
 from ..common.portable import private_file
 from .settings import TlsError
 
+#: OpenSSL has one slot for each type of key, so a key of another type finds no certificate.
+_OTHER_KEY_TYPE: Final = ("NO_CERTIFICATE_ASSIGNED", "KEY_TYPE_MISMATCH", "UNKNOWN_CERTIFICATE_TYPE")
+_WEAKNESSES_BY_REASON: Final = {
+    "EE_KEY_TOO_SMALL": "its key is too short; RSA needs 2048 bits",
+    "CA_KEY_TOO_SMALL": "the key of its CA is too short; RSA needs 2048 bits",
+    "CA_MD_TOO_WEAK": "it is signed with a weak hash, such as SHA-1",
+}
+
 
 def load_chain(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
-    """Load a PEM certificate chain and private key into ``context``. Raises ``TlsError``."""
-    _check_has_certificate(_block_types(certificate))
-    _check_has_key(_block_types(key))
+    """Load a chain and its private key, as ``net.tls.pem`` returns them. Raises ``ssl.SSLError``."""
+    with private_file(certificate + key) as path:
+        context.load_cert_chain(path, password="")  # without one, OpenSSL would prompt on the terminal
+
+
+def chain_error(problem: ssl.SSLError, certificate: bytes, cert_file: str, key_file: str) -> TlsError:
+    """Return the error that explains why ``load_chain`` has failed for these files."""
+    mismatch = f"{key_file} is not the key of {cert_file}"
+    if certificate.count(b"-----BEGIN") > 1:
+        mismatch += ", or the certificate of that key is not the first in the file"
+    if problem.reason == "KEY_VALUES_MISMATCH":
+        return TlsError(f"tls: private key does not match public key ({mismatch})")
+    if problem.reason in _OTHER_KEY_TYPE:
+        return TlsError(f"tls: private key type does not match public key type ({mismatch})")
+    if problem.reason in _WEAKNESSES_BY_REASON:
+        return TlsError(f"tls: cannot use {cert_file}: {_WEAKNESSES_BY_REASON[problem.reason]}")
+    # OpenSSL reports "PEM lib" for both files, so try the certificates alone.
     try:
-        with private_file(certificate.rstrip() + b"\n" + key) as path:
-            context.load_cert_chain(path, password=_no_password)
-    except ssl.SSLError as problem:
-        if problem.reason == "KEY_VALUES_MISMATCH":
-            raise TlsError("tls: private key does not match public key") from None
-        raise TlsError(f"tls: cannot use this certificate and key: {problem.reason or problem}") from None
-
-
-def _block_types(data: bytes) -> list[str]:
-    """Return the block types of a PEM file."""
-    return [kind.decode("ascii", "replace") for kind in re.findall(rb"-----BEGIN ([^\n]+?)-----", data)]
-
-
-def _check_has_certificate(block_types: list[str]) -> None:
-    """Raise ``TlsError``, with Go's message, unless a file with these PEM blocks has a certificate."""
-    if "CERTIFICATE" in block_types:
-        return
-    if not block_types:
-        raise TlsError("tls: failed to find any PEM data in certificate input")
-    if len(block_types) == 1 and block_types[0].endswith("PRIVATE KEY"):
-        raise TlsError(
-            "tls: failed to find certificate PEM data in certificate input, but did find a private key;"
-            " PEM inputs may have been switched"
-        )
-    raise TlsError(
-        f'tls: failed to find "CERTIFICATE" PEM block in certificate input {_skipped(block_types)}'
-    )
-
-
-def _check_has_key(block_types: list[str]) -> None:
-    """Raise ``TlsError``, with Go's message, unless a file with these PEM blocks has a private key."""
-    if any(block_type.endswith("PRIVATE KEY") for block_type in block_types):
-        return
-    if not block_types:
-        raise TlsError("tls: failed to find any PEM data in key input")
-    if block_types == ["CERTIFICATE"]:
-        raise TlsError("tls: found a certificate rather than a key in the PEM for the private key")
-    raise TlsError(
-        'tls: failed to find PEM block with type ending in "PRIVATE KEY" in key input '
-        f"{_skipped(block_types)}"
-    )
-
-
-def _skipped(block_types: list[str]) -> str:
-    return f"after skipping PEM blocks of the following types: [{' '.join(block_types)}]"
-
-
-def _no_password() -> str:
-    raise TlsError("tls: the private key is encrypted")
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate.decode())
+    except ssl.SSLError:
+        return TlsError(f"tls: a certificate in {cert_file} is damaged: copy the file again")
+    return TlsError(f"tls: the private key in {key_file} is damaged, or has an unsupported algorithm")

@@ -41,6 +41,9 @@ def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
     if group == "c3_misc":  # etcdctl waits forever for a member that is down, but every wait of a backup ends
         _, outcome = different.pop("c3_misc/refused-snapshot")
         assert (outcome["exit"], outcome["stderr"]) == (5, "Error: context deadline exceeded\n")
+    if group == "m3_misc":  # etcdctl rejects a trailing comma
+        _, outcome = different.pop("m3_misc/member-add-empty-part")
+        assert outcome["exit"] == 0, outcome
     if group == "m3_auth":  # etcdctl sets empty passwords, and keeps only the first word of a passphrase
         for case in ("add-empty-password", "add-piped-empty", "add-piped-spaces", "passwd-empty"):
             _, outcome = different.pop(f"m3_auth/user-{case}")
@@ -52,6 +55,10 @@ def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
         for case in ("user-list-after", "root-user-list"):
             expected, got = different.pop(f"m3_auth/{case}")
             assert got == expected | {"stdout": re.sub("nopw\n|piped[24]\n", "", expected["stdout"])}
+    # After Go's message about a PEM file, tercetctl names the file.
+    for name, (expected, got) in different.copy().items():
+        if expected == got | {"stderr": re.sub(r"(tls: .*?) \(.*\)", r"\1", got.get("stderr", ""))}:
+            del different[name]
     # etcd answers the gateway requests. Whether Go puts a space between JSON fields depends on the build.
     for name, (expected, got) in different.copy().items():
         if "body" in got and expected == got | {"body": got["body"].replace(', "', ',"')}:

@@ -18,6 +18,7 @@ from tercet.net.tls.verify import common_name_in
 
 from ...config.member_config import MemberConfig
 from ...connections.listeners import Listeners, with_auto_certificates
+from ...tls.pem import certificates_in
 from ...tls.settings import ClientTls, TlsError
 from ...world import World
 from .http import ProxyHandler
@@ -154,7 +155,7 @@ def _check_common_name(world: World, tls: ClientTls | None) -> None:
     if tls is None or not tls.cert_file:
         return
     try:
-        name = common_name_in(world.disk.read(tls.cert_file))
+        name = common_name_in(certificates_in(world.disk.read(tls.cert_file), tls.cert_file))
     except OSError as problem:
         raise TlsError(f"open {tls.cert_file}: {(problem.strerror or str(problem)).lower()}") from None
     except ValueError as problem:

@@ -99,12 +99,12 @@ def block(kind: str) -> str:
         ("cert_file", block("EC PRIVATE KEY"), "PEM inputs may have been switched"),
         ("cert_file", block("X509 CRL"), "following types: [X509 CRL]"),
         ("cert_file", block("PRIVATE KEY") + block("X509 CRL"), "following types: [PRIVATE KEY X509 CRL]"),
-        ("cert_file", block("CERTIFICATE"), "cannot use this certificate and key"),
+        ("cert_file", block("CERTIFICATE"), "a certificate in changed is damaged"),
         ("key_file", "", "any PEM data in key input"),
         ("key_file", block("CERTIFICATE"), "found a certificate rather than a key"),
         ("key_file", block("CERTIFICATE") * 2, "following types: [CERTIFICATE CERTIFICATE]"),
         *(("ca", text, "no certificate found in changed") for text in ("", "nonsense", block("PRIVATE KEY"))),
-        ("ca", block("CERTIFICATE"), "invalid CA certificates in changed"),
+        ("ca", block("CERTIFICATE"), "a certificate in changed is damaged"),
         *(
             (field, None, "open changed: no such file or directory")
             for field in ("cert_file", "key_file", "ca")

@@ -94,6 +94,7 @@ def issue_for_one_day(days_from_now: int) -> None:
 
 def replace_authority() -> None:
     Path("certs/ca.crt").unlink()
+    Path("certs/ca.key").unlink()
     issue("--client other")
 
 

@@ -331,7 +331,8 @@ async def test_certificates_reload_without_restart(authority: Authority, tmp_pat
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
         assert await found.request(pinned) == b"alice heard hello"
         write(first.key_file, first.key)  # the previous certificate's key
-        assert await found.rejection_reason(pinned) == "tls: private key does not match public key"
+        reason = await found.rejection_reason(pinned)
+        assert reason.startswith("tls: private key does not match public key")
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
         assert await found.request(pinned) == b"alice heard hello"
         # The CA file is reloaded too.
