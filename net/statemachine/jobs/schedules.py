@@ -6,14 +6,17 @@ Only the leader computes them, and it stores the next one. Members may therefore
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from math import floor, inf
 from typing import Final, NamedTuple
 
+from .cron_syntax import cron_fields
 from .rows import NextRun
 
 #: A leader that does not declare a schedule deletes its next run when that is this much overdue.
 EXPIRY_SECONDS: Final = 24 * 60 * 60.0  # Fixed: it must outlast a rollout.
+#: The search for a match ends after this time, because every match may lie in a skipped hour.
+_SEARCH_YEARS: Final = 50
 
 
 class Interval(NamedTuple):
@@ -43,15 +46,49 @@ class Cron(NamedTuple):
 
     def first_after(self, time: float) -> float:
         """Return the first match after ``time``, or infinity. ``ValueError``: the expression is malformed."""
-        from cronsim import CronSim, CronSimError  # imported lazily: most programs have no cron expression
+        fields = cron_fields(self.expression)
+        local = datetime.fromtimestamp(floor(time), self.zone)
+        first = _first_run(fields, local, time)
+        # It is 02:50, and the zone goes back from 03:00 to 02:00. The second 02:10 is then still to come.
+        repeated_seconds = local.replace(fold=1).timestamp() - floor(time)
+        if repeated_seconds and first > time + repeated_seconds:
+            return _first_run(fields, local - timedelta(seconds=repeated_seconds), time)
+        return first
 
+
+def _first_run(fields: list[str], local: datetime, time: float) -> float:
+    """Return the first run after ``time`` among the matches whose local time is later than ``local``.
+
+    cronsim gets no zone, because it misses and adds runs where the offset changes at midnight or by half an
+    hour.
+    """
+    from cronsim import CronSim, CronSimError  # imported lazily: most programs have no cron expression
+
+    # As in Debian's cron, a fixed time runs once on each of its days, whatever the offset does.
+    is_fixed = len(fields) == 5 and not fields[0].startswith("*") and not fields[1].startswith("*")
+    last_year = local.year + _SEARCH_YEARS
+    while local.year <= last_year:
         try:
-            matches = CronSim(self.expression, datetime.fromtimestamp(floor(time), self.zone))
-        except CronSimError as problem:
-            raise ValueError(str(problem)) from None
-        # In an hour that the zone repeats, a match can lie in the past:
-        # tests/upstream/findings/cronsim-next-match-lies-in-the-past.sh
-        return next((match.timestamp() for match in matches if match.timestamp() > time), inf)
+            match = next(CronSim(" ".join(fields), local.replace(tzinfo=None))).replace(tzinfo=local.tzinfo)
+        except (StopIteration, CronSimError):  # the fields are valid, but name a day such as February 30
+            break
+        existing = _first_existing(match)
+        if existing != match and not is_fixed:
+            local = existing - timedelta(seconds=1)
+            continue
+        for fold in (0,) if is_fixed else (0, 1):
+            run = existing.replace(fold=fold).timestamp()
+            if run > time:
+                return run
+        local = match
+    return inf
+
+
+def _first_existing(local: datetime) -> datetime:
+    """Return a local time, or the end of the gap if its zone skips it. PEP 495 defines the test."""
+    while local.replace(fold=0).timestamp() > local.replace(fold=1).timestamp():
+        local = local.replace(second=0) + timedelta(minutes=1)
+    return local
 
 
 Schedule = Interval | Cron

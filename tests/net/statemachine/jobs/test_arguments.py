@@ -43,7 +43,7 @@ OPTIONS: dict[str, tuple[list[Any], list[Any]]] = {
         [{"a": 1}, dict.fromkeys(map(str, range(32)), 60)],
         [["purge"], {1: 60}, {"a": 0.5}, {"a": True},
          {"a": 10**400}, {"a": timedelta(hours=1)}, {"a": "61 * * * *"},
-         {"a": "@daily"}, {"a": "0 0 30 2 *"}, {"a": "0 0 */20 * 1L"},
+         {"a": "@reboot"}, {"a": "0 0 30 2 *"}, {"a": "0 0 */20 * 1L"},
          dict.fromkeys(map(str, range(33)), 60)],
     ),
 }  # fmt: skip
