@@ -18,7 +18,11 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from edn_format import EDNDecodeError, Symbol
 from edn_format.edn_lex import lex
 
+from tercet.net.common.optional_libraries import require_recent
+
 from .format import Term
+
+require_recent("edn-format")
 
 _CLOSING: Final = {
     "VECTOR_START": "VECTOR_END", "LIST_START": "LIST_END", "MAP_START": "MAP_OR_SET_END",

@@ -25,6 +25,10 @@ from typing import Final
 
 import mfusepy
 
+from tercet.net.common.optional_libraries import require_recent
+
+require_recent("mfusepy")
+
 _DISK_BYTES: Final = 16 << 30
 _BLOCK_BYTES: Final = 4096
 _SECTOR_BYTES: Final = 512

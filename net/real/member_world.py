@@ -16,6 +16,7 @@ from google.protobuf.internal import api_implementation
 from prometheus_client import ProcessCollector
 
 from ..common import portable
+from ..common.optional_libraries import require_recent
 from ..common.response_memory import ResponseMemory
 from ..common.safeguards import Safeguard
 from ..config.member_config import MemberConfig
@@ -140,6 +141,7 @@ def _user_code_runner(config: MemberConfig, directory: Path, *, owns_process: bo
 def _with_spans(world: World, config: MemberConfig, *, owns_process: bool) -> World:
     """Return the world with an exporter of spans. Raises ``OSError`` without OpenTelemetry."""
     try:
+        require_recent("opentelemetry-sdk", "opentelemetry-exporter-otlp-proto-grpc")
         from . import spans  # lazy: an optional extra
     except ImportError as problem:
         text = f"--enable-distributed-tracing needs OpenTelemetry ({problem}): install 'tercet[tracing]'"

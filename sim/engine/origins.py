@@ -61,6 +61,7 @@ _REAL_FUNCTION_USERS: Final = (*_SIMULATOR, *_TEST_RUNNER, *_IMPORT_SYSTEM, *_TR
 _REAL_DISK_USERS: Final = (
     *_TEST_RUNNER,
     "linecache.",
+    "tercet.net.common.optional_libraries.",
     "tercet.net.tls.load_pem.",
     "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
 )
@@ -80,6 +81,7 @@ REAL_FILE_READERS: Final = frozenset({
     "importlib._bootstrap", "importlib._bootstrap_external", "linecache", "zipimport",
     "traceback",  # from Python 3.13, it parses source lines, and a syntax error opens the file "<unknown>"
     "coverage.sysmon",  # from Python 3.14, it reads a source file when it meets the first branch in it
+    "tercet.net.common.optional_libraries",  # reads the version of an installed package once
     "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.

@@ -119,10 +119,14 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
 
     from tercet.core.errors import TercetError
     from tercet.net.common.exception_groups import only_leaf
+    from tercet.net.common.optional_libraries import LibraryTooOld
 
     try:
         with _importing():
             command: click.Command = getattr(import_module(module), name)
+    except LibraryTooOld as error:
+        sys.stderr.write(f"{prog_name}: {error}\n")
+        sys.exit(2)
     except ModuleNotFoundError as missing:
         if missing.name not in _TESTING_EXTRA:
             raise

@@ -19,6 +19,8 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from ...common.optional_libraries import is_too_old, require_recent
+
 #: The number of consecutive suspensions at which a task is cancelled before a pause. A timer alone would
 #: always miss the short wait of a loop that suppresses the cancellation of its long wait.
 CANCELLATIONS_PER_BURST: Final = 16
@@ -394,7 +396,16 @@ def open_cancellation() -> RepeatedCancellation:
     task = asyncio.current_task()
     assert task is not None
     anyio = _imported_anyio()
-    return RepeatedCancellation(task) if anyio is None else _AnyioCancellation(task, anyio)
+    # A task may import an old AnyIO after ``require_recent_anyio``. An error here would leave a lock held.
+    if anyio is None or is_too_old("anyio"):
+        return RepeatedCancellation(task)
+    return _AnyioCancellation(task, anyio)
+
+
+def require_recent_anyio() -> None:
+    """Raise ``ImportError`` if the program has imported an AnyIO whose scopes cannot end a lost block."""
+    if _imported_anyio() is not None:
+        require_recent("anyio")
 
 
 def is_cancellation_due(task: asyncio.Task[Any]) -> bool:

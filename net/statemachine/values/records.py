@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_ty
 import msgspec
 from msgspec import NODEFAULT
 
+from ...common.optional_libraries import require_recent
 from .hints import own_annotations
 
 
@@ -162,6 +163,8 @@ def _record_of_class(cls: Any) -> Record | None:
         return None
     if issubclass(cls, msgspec.Struct):
         return Record(cls, RecordKind.STRUCT)
+    if hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__get_validators__"):  # Pydantic 2 or 1
+        require_recent("pydantic")
     if hasattr(cls, "__dataclass_fields__"):
         # A plain dataclass may derive from one of Pydantic, whose validator does not know the added fields.
         decorated = next(base for base in cls.__mro__ if "__dataclass_fields__" in vars(base))

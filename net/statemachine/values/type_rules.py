@@ -105,7 +105,9 @@ def _parts_of(origin: Any, arguments: tuple[Any, ...]) -> list[Any]:
 
 def alias_target(annotation: Any) -> Any:
     """Return what a ``NewType`` or a ``type`` statement stands for; None for any other annotation."""
-    if "pydantic" in sys.modules and annotation is sys.modules["pydantic"].JsonValue:
+    pydantic: Any = sys.modules.get("pydantic")
+    # A program may have imported an old Pydantic for another purpose.
+    if hasattr(pydantic, "JsonValue") and annotation is pydantic.JsonValue:
         return Any  # this is a recursive alias for any JSON data, which msgspec decodes without a type
     if hasattr(annotation, "__supertype__"):
         return annotation.__supertype__

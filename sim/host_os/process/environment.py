@@ -20,12 +20,16 @@ from typing import Any, Final, NamedTuple
 
 import time_machine
 
+from tercet.net.common.optional_libraries import require_recent
+
 from ...engine.engine import SECOND
 from ...engine.escape_guard import is_guarded_thread, is_importing, shared_module_being_imported
 from ...world.clock import HostClock
 from ...world.host import CURRENT_PROCESS
 from ..kernel import Kernel, current_kernel, current_process, machine_of
 from ..start_time import MONOTONIC_RESOLUTION_SECONDS, MONOTONIC_START_NS, WALL_START_NS
+
+require_recent("time-machine")
 
 _real_clock_info = time.get_clock_info
 _real_seed = random.Random.seed
