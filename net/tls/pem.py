@@ -19,7 +19,7 @@ from .settings import TlsError
 
 #: A block starts a line, or follows another block directly. One that is commented out does not count.
 _BLOCK: Final = re.compile(
-    r"(?:^|(?<=-----))[ \t]*-----BEGIN ([A-Z0-9 ]+)-----((?:[^-]++|-(?!----))*+)-----END \1-----",
+    r"(?:^|(?<=-----))[ \t]*-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-{1,4}[^-]+)*)-----END \1-----",
     re.MULTILINE,
 )
 #: The first or last line of a block, also if a copy or a word processor has lost some of its hyphens.
