@@ -20,6 +20,7 @@ import trio
 
 from ..common.work_budget import WorkBudget
 from ..world import Connection
+from .host_names import prepare_dial, verify_host
 from .verify import CertificateRejected
 
 RECEIVE_BYTES: Final = 256 * 1024
@@ -58,8 +59,10 @@ class TlsConnection:
         self._outgoing = ssl.MemoryBIO()
         if early:
             self._incoming.write(early)
+        self._dialed_host = server_name or ""
+        sni_name = None if server_name is None else prepare_dial(context, server_name)
         self._tls = context.wrap_bio(
-            self._incoming, self._outgoing, server_side=server_side, server_hostname=server_name
+            self._incoming, self._outgoing, server_side=server_side, server_hostname=sni_name
         )
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
         self._encrypted_ahead = 0  # plaintext bytes already encrypted but not yet reported as sent
@@ -123,12 +126,14 @@ class TlsConnection:
                     await self._send_pending()  # send the alert
                 raise
         self.client_common_name = _common_name(self.certificate())
-        if accept is not None:
-            try:
+        try:
+            if not self._tls.server_side:
+                verify_host(self._tls, self._dialed_host)
+            if accept is not None:
                 accept(self)
-            except CertificateRejected:
-                await self._send_alert()
-                raise
+        except (ssl.SSLCertVerificationError, CertificateRejected):
+            await self._send_alert()
+            raise
         await self._send_pending()
         self._established = True
 

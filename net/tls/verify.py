@@ -6,13 +6,14 @@ valid from anywhere. Allowed common names or host names are checked on both acce
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 import trio
+
+from .host_names import matches_host, matches_name, parse_ip, subject_alt_names
 
 
 class CertificateRejected(ConnectionAbortedError):
@@ -70,11 +71,11 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:
     """Raise ``CertificateRejected`` if the certificate's SANs do not match the remote address."""
-    ips, names = _subject_alt_names(certificate)
+    ips, names = subject_alt_names(certificate)
     if not ips and not names:
         return
     host = remote.rpartition(":")[0].strip("[]")
-    if _parse_ip(host) is None:
+    if parse_ip(host) is None:
         return  # a Unix socket: file permissions control access
     if matches_host(certificate, host):
         return
@@ -84,44 +85,6 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
         return
     listed = " ".join(f'"{name}"' for name in names)
     raise CertificateRejected(f'tls: "{host}" does not match any of DNSNames [{listed}]')
-
-
-def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
-    """Return whether the certificate's SANs match a host name or an address."""
-    addresses, names = _subject_alt_names(certificate)
-    wanted = _parse_ip(host.strip("[]"))
-    if wanted is not None:
-        return any(_parse_ip(text) == wanted for text in addresses)
-    return any(_name_matches(name, host) for name in names)
-
-
-def _subject_alt_names(certificate: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """Return the certificate's IP addresses and its DNS names."""
-    entries = certificate.get("subjectAltName", ())
-    addresses = [value for kind, value in entries if kind == "IP Address"]
-    names = [value for kind, value in entries if kind == "DNS"]
-    return addresses, names
-
-
-def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Parse an IP address without its zone, and unwrap an IPv4-mapped one. None if it is not an address."""
-    try:
-        address = ipaddress.ip_address(text.partition("%")[0].strip())
-    except ValueError:
-        return None
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        return address.ipv4_mapped
-    return address
-
-
-def _name_matches(pattern: str, host: str) -> bool:
-    """Match a DNS name; a leading ``*`` matches one label."""
-    pattern = pattern.lower().rstrip(".")
-    host = host.lower().rstrip(".")
-    if pattern.startswith("*."):
-        first_label, _, parent = host.partition(".")
-        return bool(first_label) and parent == pattern[2:]
-    return pattern == host
 
 
 async def _any_resolves_to(names: Sequence[str], host: str, resolver: Resolver) -> bool:
@@ -140,11 +103,11 @@ async def _any_resolves_to(names: Sequence[str], host: str, resolver: Resolver) 
                 nursery.cancel_scope.cancel()
 
     async def matches_forward(name: str) -> bool:
-        return _parse_ip(host) in map(_parse_ip, await resolver.lookup_host(name))
+        return parse_ip(host) in map(parse_ip, await resolver.lookup_host(name))
 
     async def matches_reverse() -> bool:
         host_names = await resolver.lookup_address(host)
-        return any(_name_matches(pattern, name) for pattern in wildcards for name in host_names)
+        return any(matches_name(pattern, name) for pattern in wildcards for name in host_names)
 
     async with trio.open_nursery() as nursery:
         if wildcards:

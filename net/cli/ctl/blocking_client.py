@@ -578,6 +578,7 @@ def _encoded_host(name: str) -> str | bytes:
 
 def _wrap_tls(settings: Settings, connection: socket.socket, address: Address, alpn: str) -> socket.socket:
     """Perform the TLS handshake. On failure, close the socket and raise ``OSError``."""
+    from tercet.net.tls.host_names import prepare_dial, verify_host
     from tercet.net.tls.mismatch import dial_error
     from tercet.net.tls.settings import ClientTls, TlsError
 
@@ -585,8 +586,12 @@ def _wrap_tls(settings: Settings, connection: socket.socket, address: Address, a
 
     tls = settings.tls or ClientTls()
     try:
-        name = _encoded_host(tls.server_name or address.server_name)
-        return tls_context(tls, (alpn,)).wrap_socket(connection, server_hostname=name)
+        host = tls.server_name or address.server_name
+        context = tls_context(tls, (alpn,))
+        sni_name = _encoded_host(prepare_dial(context, host))
+        connection = context.wrap_socket(connection, server_hostname=sni_name)
+        verify_host(connection, host)
+        return connection
     except TlsError as problem:
         connection.close()
         raise ConnectionAbortedError(str(problem)) from None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import http.client
-import math
 import random
 import socket
 import time
@@ -247,27 +246,22 @@ class Client:
 
     def _connection(self, parts: SplitResult, seconds: float | None) -> http.client.HTTPConnection:
         """Return a connection. Raise ``OSError`` for a scheme other than http or https."""
-        authority = parts.netloc.replace("%25", "%", 1)  # an IPv6 zone
-        if self._tls is not None and self._tls.from_secret and parts.scheme in ("http", "https"):
-            return self._dial_with_secret(f"{parts.scheme}://{parts.netloc}", seconds)
-        if parts.scheme == "http":
-            return http.client.HTTPConnection(authority, timeout=seconds)
-        if parts.scheme != "https":
+        if parts.scheme not in ("http", "https"):
             raise _UnsupportedScheme(f'unsupported protocol scheme "{parts.scheme}"')
-        from tercet.net.tls.settings import ClientTls
+        if parts.scheme == "https" or (self._tls is not None and self._tls.from_secret):
+            return self._dial_with_tls(parts, seconds)
+        authority = parts.netloc.replace("%25", "%", 1)  # an IPv6 zone
+        return http.client.HTTPConnection(authority, timeout=seconds)
 
-        from ..ctl.tls import tls_context
-
-        context = tls_context(self._tls or ClientTls())
-        return http.client.HTTPSConnection(authority, timeout=seconds, context=context)
-
-    def _dial_with_secret(self, url: str, seconds: float | None) -> http.client.HTTPConnection:
-        """Return an open connection. ``HTTPSConnection`` would verify the address, which NAT may change."""
-        from ..ctl.blocking_client import dial_http1
+    def _dial_with_tls(self, parts: SplitResult, seconds: float | None) -> http.client.HTTPConnection:
+        """Return an open connection. ``HTTPSConnection`` would verify the host by OpenSSL's rules."""
+        from ..ctl.blocking_client import NO_TIMEOUT_SECONDS, dial_http1
         from ..ctl.settings import Settings
 
-        connection = http.client.HTTPConnection(urlsplit(url).netloc)
-        dial_seconds = seconds or math.inf
+        connection = http.client.HTTPConnection(parts.netloc)
+        default_port = ":443" if parts.scheme == "https" and parts.port is None else ""
+        url = f"{parts.scheme}://{parts.netloc}{default_port}"
+        dial_seconds = seconds or NO_TIMEOUT_SECONDS
         settings = Settings((url,), dial_seconds, self._tls, login=None)
         connection.sock = dial_http1(settings, url, dial_seconds)
         connection.sock.settimeout(seconds)

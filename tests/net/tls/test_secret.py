@@ -22,6 +22,7 @@ from tercet.net.real.client_world import client_world
 from tercet.net.tls import commands
 from tercet.net.tls.context import ClientCredentials, ServerCredentials, peer_client_tls
 from tercet.net.tls.directory import client_tls
+from tercet.net.tls.host_names import prepare_dial, verify_host
 from tercet.net.tls.secret import certificate_user, find_secret
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings
 from tercet.net.tls.verify import common_name_in
@@ -343,12 +344,15 @@ def test_exported_certificate_cannot_impersonate_a_member(monkeypatch):
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = ServerCredentials(world, impostor).context().wrap_bio(to_server, to_client, server_side=True)
     context = ClientCredentials(world, settings).context()
-    client = context.wrap_bio(to_client, to_server, server_hostname=settings.server_name)
+    client = context.wrap_bio(
+        to_client, to_server, server_hostname=prepare_dial(context, settings.server_name)
+    )
     for side in (client, server):
         with pytest.raises(ssl.SSLWantReadError):
             side.do_handshake()
+    client.do_handshake()
     with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
-        client.do_handshake()
+        verify_host(client, settings.server_name)
 
 
 def test_export_follows_a_rotation(monkeypatch):

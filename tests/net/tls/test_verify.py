@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet.net.tls.verify import CertificateRejected, check_remote, common_name_in, matches_host
+from tercet.net.tls.host_names import matches_host
+from tercet.net.tls.verify import CertificateRejected, check_remote, common_name_in
 
 from tests.support.net.tls.certificates import Authority
 
@@ -22,7 +23,11 @@ def certificate_for(names: str) -> dict[str, object]:
     ("names", "matching", "other"),
     [
         ("*.a.example", "x.a.example X.A.Example.", "a.example y.x.a.example .a.example x.b.example"),
-        ("first N1.Example.", "n1.example n1.example.", "n1 x.n1.example xn1.example n1.example.org"),
+        ("first N1.Example", "n1.example n1.example.", "n1 x.n1.example xn1.example n1.example.."),
+        ("n1.example.", "N1.example.", "n1.example"),
+        ("*.members", "n1.members n_1.members *.members", "members -n.members a$.members ä.members"),
+        ("* *.", "*", "n1 n1."),
+        ("k.example", "", "\N{KELVIN SIGN}.example"),
         ("n*.example", "", "n1.example"),
         ("0:0:0:0:0:0:0:1", "::1 [::1] ::1%lo", "127.0.0.1 ::2"),
         ("10.0.0.2 10.0.0.1", "10.0.0.1 ::ffff:10.0.0.1", "10.0.0.10 n1.a.example"),
