@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
@@ -154,6 +155,11 @@ class GrpcChannel(ABC):
         self.batcher = CallBatcher(self, clock)  # batches state machine calls
         self.receive_limit: float = math.inf  # in bytes; a larger message fails its call
         self.usable = True  # new calls may be started
+
+    @property
+    def streams_max(self) -> int:
+        """The number of calls that the server allows at a time."""
+        return sys.maxsize
 
     @abstractmethod
     def lacks_leader(self) -> bool:

@@ -91,7 +91,7 @@ class Connector:
         self.endpoints = Endpoints(settings.endpoints)
         #: The connection that was adopted last, even if it has failed since; None after ``rotate``.
         self.latest: GrpcChannel | None = None
-        self.windows = CallWindows(world.clock)  # of that connection
+        self.windows = CallWindows(world.clock, self._streams_max)  # of that connection
         self.no_leader_at = -math.inf  # the monotonic time at which a member last reported NO_LEADER
         self._dialer = Dialer(world, settings.tls, protocols=PROTOCOLS)
         self._dial_seconds = max(DIAL_SECONDS_MAX, settings.request_timeout)
@@ -139,6 +139,9 @@ class Connector:
         while (current := self.current) is None:
             await self.share("dial", self._dial_until_connected)
         return current
+
+    def _streams_max(self) -> int:
+        return 0 if self.latest is None else self.latest.streams_max
 
     def rotate(self) -> None:
         """Switch to the next endpoint for new calls. Open calls stay while their member responds."""

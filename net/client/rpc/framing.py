@@ -68,7 +68,7 @@ class ClientFraming:
         self._stream_windows: dict[int, int] = {}  # the send window of each open stream
         self._initial_window = DEFAULT_WINDOW
         self._frame_bytes = 16384  # the server's maximum frame size
-        self._streams_max = 100  # until the server's SETTINGS name a limit
+        self.streams_max = 100  # the limit on open streams; a guess until the server's SETTINGS arrive
         #: The bytes received since the last WINDOW_UPDATE: on the connection, and on each stream.
         self._unacknowledged_bytes = 0
         self._unacknowledged_by_stream: dict[int, int] = {}
@@ -92,7 +92,7 @@ class ClientFraming:
 
     def open(self, path: str, metadata: tuple[tuple[str, str], ...]) -> int:
         """Open a stream and return its ID, or 0 if the connection is at its stream limit."""
-        if len(self._stream_windows) >= self._streams_max or self._next_stream > MAX_STREAM_ID:
+        if len(self._stream_windows) >= self.streams_max or self._next_stream > MAX_STREAM_ID:
             return 0
         stream_id = self._next_stream
         self._next_stream += 2
@@ -282,7 +282,9 @@ class ClientFraming:
         """Apply and acknowledge the server's limits. A new initial window also changes open streams."""
         if flags & Flag.ACK:
             return
-        self.has_settings = True
+        if not self.has_settings:
+            self.has_settings = True
+            self.streams_max = MAX_STREAM_ID  # etcd names no limit
         if len(payload) % 6:
             raise FramingError("SETTINGS payload must be a multiple of 6 bytes")
         for key, value in struct.iter_unpack(">HI", payload):
@@ -297,7 +299,7 @@ class ClientFraming:
                     raise FramingError(f"maximum frame size must be >= 16384 and < 2**24, got {value}")
                 self._frame_bytes = value
             elif key == Setting.MAX_CONCURRENT_STREAMS:
-                self._streams_max = value
+                self.streams_max = value
         self._output.append(_SETTINGS_ACK)
         events.append(("window", 0, None))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any, Final
 
 import trio
@@ -133,13 +134,19 @@ class LeaseCalls(Caller):
 
     async def _keepalive_on_new_stream(self, connection: GrpcChannel, lease_id: int) -> bytes | None:
         """Send one keep-alive on its own stream. Return the response, or None if there is none."""
-        call = connection.start(KEEP_ALIVE_PATH, self.metadata)
-        call.is_retryable = True
+        window = self.connector.windows.of(KEEP_ALIVE_PATH, inf)
+        if not window.try_enter():
+            await window.enter(inf)  # the caller limits the wait
+        call = None
         try:
+            call = connection.start(KEEP_ALIVE_PATH, self.metadata)
+            call.is_retryable = True
             call.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(), end=True)
             return await call.receive()
         finally:
-            call.cancel()
+            if call is not None:
+                call.cancel()
+            window.leave()
 
 
 class KeepAlive:

@@ -7,11 +7,15 @@ the client.
 Waiting calls are sent in order, which absorbs a burst or an election. In a lasting overload, that order would
 send each call just before its deadline. So the newest call goes first while the oldest has used half of its
 time (adaptive LIFO: Maurer, "Fail at Scale", 2015).
+
+Calls also wait while the server, or a proxy, allows no further stream (``_Streams``).
 """
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -26,6 +30,8 @@ from .errors import NotProcessed, NotSent
 #: Even a slow member serves this many calls per second, so it can finish a full window within the timeout.
 CALLS_PER_SECOND: Final = 200
 CALLS_MAX: Final = 1024
+#: One of this many streams is left to the calls without a window, such as watches.
+_STREAMS_PER_SPARE: Final = 8
 
 
 @dataclass(slots=True, eq=False)
@@ -50,10 +56,39 @@ def not_sent_error(path: str) -> NotSent:
     )
 
 
-class CallWindow:
-    """Admits ``limit`` calls of the method ``path`` at a time."""
+class _Streams:
+    """The streams that the windows of one connection share. ``streams_max`` returns the server's limit.
 
-    def __init__(self, clock: Clock, path: str, limit: int) -> None:
+    A watch keeps its stream, so waiting for that one could last forever. If such calls need more than the
+    spare streams, the connection reaches the server's limit, and the client opens another one.
+    """
+
+    def __init__(self, streams_max: Callable[[], int] = lambda: sys.maxsize) -> None:
+        self._streams_max = streams_max
+        self.used = 0
+        self.turns: dict[CallWindow, None] = {}  # the windows that may have waiting calls, next one first
+
+    def is_full(self) -> bool:
+        limit = self._streams_max()
+        return self.used > 0 and self.used >= limit - limit // _STREAMS_PER_SPARE
+
+    def admit_waiting(self) -> None:
+        """Pass the free streams to waiting calls. Methods take turns, so a burst delays no lease renewal."""
+        while not self.is_full():
+            window = next((window for window in self.turns if window._free_places), None)
+            if window is None:
+                return
+            del self.turns[window]
+            if window._waiting:
+                window._admit_next()
+                self.turns[window] = None
+
+
+class CallWindow:
+    """Admits ``limit`` calls of the method ``path`` at a time, within ``streams`` if that is not None."""
+
+    def __init__(self, clock: Clock, path: str, limit: int, streams: _Streams | None = None) -> None:
+        self._streams = streams or _Streams()
         self._clock = clock
         self._path = path
         self._free_places = limit
@@ -61,9 +96,10 @@ class CallWindow:
 
     def try_enter(self) -> bool:
         """Count a call if the limit allows that, and return whether it does."""
-        if not self._free_places:
+        if not self._free_places or self._streams.is_full():
             return False
         self._free_places -= 1
+        self._streams.used += 1
         return True
 
     @trio.lowlevel.enable_ki_protection
@@ -78,6 +114,7 @@ class CallWindow:
         now = clock.monotonic()
         waiter = _Waiter(now + min(seconds_left, clock.seconds_until_cancelled()) / 2, trio.Event())
         self._waiting[waiter] = None
+        self._streams.turns[self] = None
         try:
             with clock.timeout(seconds_left * WAIT_SHARE):
                 await waiter.decided.wait()
@@ -96,9 +133,14 @@ class CallWindow:
 
     def leave(self) -> None:
         """Pass the place of a counted call to a waiting one."""
-        if not self._waiting:
-            self._free_places += 1
-            return
+        self._free_places += 1
+        self._streams.used -= 1
+        if self._streams.turns:
+            self._streams.admit_waiting()
+
+    def _admit_next(self) -> None:
+        self._free_places -= 1
+        self._streams.used += 1
         is_overloaded = next(iter(self._waiting)).late_at <= self._clock.monotonic()
         waiter, _ = self._waiting.popitem(last=is_overloaded)
         waiter.is_admitted = True
@@ -112,17 +154,22 @@ class CallWindow:
 
 
 class CallWindows:
-    """The windows of a client's current connection, by method, and how slow its member has been."""
+    """The windows of a client's current connection, by method, and how slow its member has been.
 
-    def __init__(self, clock: Clock) -> None:
+    ``streams_max`` returns the number of calls that the server of that connection allows at a time.
+    """
+
+    def __init__(self, clock: Clock, streams_max: Callable[[], int]) -> None:
         self._clock = clock
+        self._streams_max = streams_max
+        self._streams = _Streams(streams_max)
         self._windows: dict[str, CallWindow] = {}
         self._slow_success_at: dict[str, float] = {}  # in monotonic seconds
 
     def of(self, path: str, timeout: float) -> CallWindow:
         """Return the window of a method. ``timeout`` is that of the client, in seconds."""
         if path not in self._windows:
-            self._windows[path] = CallWindow(self._clock, path, limit_for(timeout))
+            self._windows[path] = CallWindow(self._clock, path, limit_for(timeout), self._streams)
         return self._windows[path]
 
     def on_slow_success(self, path: str) -> None:
@@ -138,4 +185,5 @@ class CallWindows:
         for window in self._windows.values():
             window.close()
         self._windows.clear()
+        self._streams = _Streams(self._streams_max)
         self._slow_success_at.clear()

@@ -315,6 +315,32 @@ def test_watches_beyond_the_stream_limit_use_another_connection() -> None:
     with_client(test, max_concurrent_streams=4)
 
 
+@pytest.mark.parametrize("streams", [1, 8])
+def test_calls_beyond_the_stream_limit_wait_on_their_connection(streams: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        lease = await client.lease_grant(60)
+        connection = client.current_connection
+        finished: list[str] = []
+
+        async def put() -> None:
+            await client.put(b"a", b"1")
+            finished.append("put")
+
+        async def renew() -> None:
+            await sim.world_for("client").clock.sleep(1e-6)  # behind all puts
+            await client.lease_keep_alive_once(lease.id)
+            finished.append("renewal")
+
+        async with trio.open_nursery() as nursery:
+            for call in [put] * 40 + [renew] * 10:
+                nursery.start_soon(call)
+        assert client.current_connection is connection
+        assert len(finished) == 50
+        assert finished[-1] == "put"  # the methods have taken turns
+
+    with_client(test, max_concurrent_streams=streams)
+
+
 def test_requested_progress_arrives_as_an_empty_batch() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:

@@ -250,6 +250,12 @@ def test_open_respects_max_concurrent_streams() -> None:
     assert client.framing.open(PATH, ()) == 5
 
 
+def test_server_whose_settings_name_no_limit_allows_any_number_of_streams() -> None:
+    framing = ClientFraming("etcd")
+    framing.receive(settings_frame(()))
+    assert all(framing.open(PATH, ()) for _ in range(200))
+
+
 def test_stream_can_end_after_the_settings_have_made_its_window_negative() -> None:
     framing = ClientFraming("member")
     stream = framing.open("/service/Method", ())
