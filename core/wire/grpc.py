@@ -13,6 +13,7 @@ import struct
 from collections.abc import Iterable
 
 from ..rpc_errors import RpcRejected, Status
+from .compression import GZIP, decompress_if_tiny
 
 #: Maximum size of a request message: etcd's gRPC limit. etcd's own request check is lower, 1.5 MiB.
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
@@ -45,15 +46,15 @@ def check_prefix(flag: int, length: int, limit: int, encoding: str) -> None:
     """Validate a message prefix.
 
     Raises:
-        RpcRejected: the message is compressed, has an unknown format, or exceeds ``limit`` bytes.
+        RpcRejected: the message has an unknown compression or format, or exceeds ``limit`` bytes.
     """
-    if flag == 1:
+    if flag == 1 and encoding != GZIP:
         if encoding in ("", "identity"):
             text = "grpc: compressed flag set with identity or empty encoding"
             raise RpcRejected(Status.INTERNAL, text)
         text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"'
         raise RpcRejected(Status.UNIMPLEMENTED, text)
-    if flag:
+    if flag > 1:
         raise RpcRejected(Status.INTERNAL, f"grpc: received unexpected payload format {flag}")
     if length > limit:
         text = f"grpc: received message larger than max ({length} vs. {limit})"
@@ -87,6 +88,8 @@ class MessageReader:
     def feed(self, data: bytes) -> list[bytes]:
         """Consume bytes of the stream and return the messages that they complete.
 
+        A message with gzip is returned as ``decompress_if_tiny`` returns it.
+
         Raises:
             RpcRejected: a message is invalid; the stream cannot be read any further.
         """
@@ -110,7 +113,9 @@ class MessageReader:
             if len(buffer) - position < self._expected:
                 break
             message_end = position + self._expected
-            messages.append(bytes(memoryview(buffer)[position + PREFIX_BYTES : message_end]))
+            message = bytes(memoryview(buffer)[position + PREFIX_BYTES : message_end])
+            is_compressed = buffer[position]
+            messages.append(decompress_if_tiny(message) if is_compressed else message)
             position = message_end
             self._expected = 0
         if position:

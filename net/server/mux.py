@@ -1,4 +1,4 @@
-"""The client listener: serves gRPC (HTTP/2) and HTTP/1.1 on one port, selected by the first bytes.
+"""The client listener: serves HTTP/2, mostly gRPC, and HTTP/1.1 on one port, selected by the first bytes.
 
 ``ClientServer`` owns the state that connections share: routes, flusher, deadline sweep and limits.
 ``grpc.connection`` runs a connection, ``grpc.flush`` batches writes, and ``core.wire.http2.connection``
@@ -11,15 +11,19 @@ and ``flusher.flush()`` writes them. The Raft loop flushes after each applied ba
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 from math import inf
 
 import trio
 
+from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.http2.request_head import Route
-from tercet.core.wire.http2.streams import Stream, UnaryRequest
+from tercet.core.wire.http2.streams import Stream, StreamOpened, UnaryRequest
 
 from ..common.call import Methods
+from ..common.tasks import in_background
 from ..common.work import Wait, WorkReport
 from ..connections.dial import log_unexpected_tls
 from ..connections.handler_errors import Http1Handler
@@ -38,16 +42,23 @@ _SWEEP_SECONDS = 0.1
 _KEEPALIVE_POLL_SECONDS = 10.0
 
 
+async def _resume_calls(gate: StartupGate, protocol: ServerConnection) -> None:
+    while not await gate.wait():
+        pass
+    protocol.resume_calls()
+
+
 class ClientServer(ServerState):
     """Serves the client connections of one member.
 
     Args:
         world: The member's I/O interfaces.
         methods: The RPC handlers.
-        http1_handler: Serves connections that are not HTTP/2. If None, they are closed.
+        http1_handler: Serves all requests that are not gRPC, also with HTTP/2. None rejects them.
         limits: See ``ServerLimits``.
         gate: While it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
-            other members. The connection is closed if the gate does not open in time. None disables waiting.
+            other members. The connection is closed if the gate does not open in time. With TLS, it is served
+            as soon as it sends a request that is not gRPC, such as a health check. None disables waiting.
         durations: Shared with the gateway. If None, the server has its own.
         flusher: Shared with the Raft loop, which flushes after each batch. If None, the server has its own.
     """
@@ -71,6 +82,7 @@ class ClientServer(ServerState):
         world.probe.add_source(lambda: grpc_samples(self, self.calls_in_flight()))
         world.probe.add_source(lambda: duration_samples(self))
         self._http1 = http1_handler
+        self._http_route = None if http1_handler is None else Route(streaming=True, handler=http1_handler)
         self._gate = gate
         self._connections: dict[GrpcConnection, None] = {}
         self._draining = False
@@ -104,8 +116,10 @@ class ClientServer(ServerState):
         try:
             first_bytes = await self._read_first_bytes(transport)
             if first_bytes.startswith(_HTTP2_MAGIC):
-                if self._gate is None or await self._gate.wait():
-                    await self._serve_http2(transport, first_bytes)
+                if self._gate is None or self._gate.is_open:
+                    await self._serve_http2(GrpcConnection(self, transport, self._http_route), first_bytes)
+                else:
+                    await self._serve_http2_after_start(self._gate, transport, first_bytes)
                 return
             log_unexpected_tls(self.world, transport, first_bytes)
             if first_bytes and self._http1 is not None:
@@ -178,9 +192,49 @@ class ClientServer(ServerState):
                 if deadline <= now:
                     transport.close()
 
-    async def _serve_http2(self, transport: Connection, first_bytes: bytes) -> None:
-        """Run a gRPC connection until it ends. Meanwhile, the sweep and keepalive tasks can see it."""
-        connection = GrpcConnection(self, transport)
+    async def _serve_http2_after_start(self, gate: StartupGate, transport: Connection, data: bytes) -> None:
+        """Serve a connection that has arrived while the gate is closed. ``data`` are its first bytes."""
+        received = bytearray(data)
+        has_http_request = False
+        if getattr(transport, "secure", False):  # with TLS, curl and Prometheus choose HTTP/2
+            with trio.CancelScope() as scope:
+
+                async def wait_for_gate() -> None:
+                    await gate.wait()
+                    scope.cancel()
+
+                async with in_background(wait_for_gate):
+                    await self._read_until_http_request(transport, received)
+                    has_http_request = True
+        else:
+            await gate.wait()
+        if not (has_http_request or gate.is_open):
+            return
+        connection = GrpcConnection(self, transport, self._http_route)
+        if not gate.is_open:
+            connection.protocol.suspend_calls()  # a proxy may send gRPC on the same connection
+        async with in_background(partial(_resume_calls, gate, connection.protocol)):
+            await self._serve_http2(connection, bytes(received))
+
+    async def _read_until_http_request(self, transport: Connection, received: bytearray) -> None:
+        """Add to ``received``, and return only if one of its first requests is not gRPC."""
+        protocol = ServerConnection(self.limits.http2, self.routes, dirty=[])  # its output is discarded
+        protocol.http_route = self._http_route
+        protocol.suspend_calls()
+        data = bytes(received)
+        with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+            while data:
+                events = protocol.receive(data, self.world.clock.monotonic())
+                if any(isinstance(event, StreamOpened) for event in events):
+                    return
+                if len(received) > self.limits.http2.max_header_block_bytes:
+                    break
+                data = await transport.receive(_FIRST_BYTES)
+                received += data
+        await trio.sleep_forever()
+
+    async def _serve_http2(self, connection: GrpcConnection, first_bytes: bytes) -> None:
+        """Run a connection until it ends. Meanwhile, the sweep and keepalive tasks can see it."""
         self._connections[connection] = None
         try:
             if self._draining:

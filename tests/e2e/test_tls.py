@@ -162,18 +162,25 @@ def test_member_serves_http_https_and_unix_sockets_together(tmp_path: Path) -> N
 
 
 @pytest.mark.costly
-def test_alpn_selects_http1_for_browsers_and_http2_for_grpc(tmp_path: Path) -> None:
+def test_alpn_prefers_http2_except_on_the_metrics_port(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     pair = authority.sign("member", hosts=[HOST])
     (metrics,) = free_ports(1)
     flags = [f"--cert-file={pair.cert_file}", f"--key-file={pair.key_file}",
              f"--listen-metrics-urls=https://{HOST}:{metrics}"]  # fmt: skip
     with Cluster(tmp_path / "data", flags=flags, tls=context(authority)) as cluster:
-        for offered, chosen in ((["h2"], "h2"), (["h2", "http/1.1"], "http/1.1"), (["x"], None)):
+        client = cluster.members[0].client_port
+        for port, offered, chosen in (
+            (client, ["http/1.1", "h2"], "h2"),
+            (client, ["http/1.1"], "http/1.1"),
+            (client, ["x"], None),
+            (metrics, ["h2", "http/1.1"], "http/1.1"),
+            (metrics, ["h2"], None),
+        ):
             ours = context(authority)
             ours.set_alpn_protocols(offered)
             with (
-                socket.create_connection((HOST, cluster.members[0].client_port)) as sock,
+                socket.create_connection((HOST, port)) as sock,
                 ours.wrap_socket(sock, server_hostname=HOST) as tls,
             ):
                 assert tls.selected_alpn_protocol() == chosen

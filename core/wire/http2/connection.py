@@ -1,4 +1,4 @@
-"""Sans-IO HTTP/2 server connection for gRPC.
+"""Sans-IO HTTP/2 server connection for gRPC, which passes other requests to the driver as streams.
 
 ``receive`` parses frames and returns events. Response bytes accumulate until ``take_output``. Nearly all
 requests take one fast path: a HEADERS frame with a previously seen block, followed by a DATA frame that holds
@@ -25,6 +25,7 @@ from typing import Any
 
 from tercet.core.rpc_errors import RpcError, Status
 
+from ..compression import Compressed
 from ..grpc import PREFIX_BYTES, MessageReader, parse_timeout
 from .frames import (
     DEFAULT_FRAME_BYTES,
@@ -43,10 +44,12 @@ from .frames import (
     window_frame,
 )
 from .hpack import Field, HeaderDecoder, HeaderListTooLarge, HpackError
+from .http1 import BodyReader
 from .limits import Http2Limits, KeepaliveEnforcer, TokenBucket
 from .request_head import RequestHead, Route, build_head, malformed_trailers
 from .send import Sender
 from .streams import (
+    CompressedRequest,
     Event,
     HalfClosed,
     MessageReceived,
@@ -134,6 +137,8 @@ class ServerConnection(Sender):
         self.draining = False
         #: Set by a driver that calls ``allow``. Otherwise a large message gets its windows immediately.
         self.needs_admission = False
+        #: Set by a driver that serves requests other than gRPC. Otherwise they are rejected.
+        self.http_route: Route | None = None
         self._initial_receive_window = limits.announced_window
         self._window_before_settings = min(DEFAULT_WINDOW, limits.stream_window)
         self._now = 0.0  # as of the latest ``receive``
@@ -141,6 +146,7 @@ class ServerConnection(Sender):
         #: The client preface and the first SETTINGS frame have been received.
         self.settings_received = False
         self._stream_limit = limits.max_streams
+        self._call_limit = limits.max_streams  # the same for gRPC, which can be suspended
         self._uncredited_bytes = 0  # received bytes not yet returned to the client's window
         self._credit_threshold = limits.connection_window // 4
         self._has_sent_final_goaway = False
@@ -239,7 +245,7 @@ class ServerConnection(Sender):
         """
         block = data[start:stop]
         head, timeout = self._head_by_block.get(block) or self._request_head(block)
-        is_eligible = head.allows_fast_path and len(self.streams) < self._stream_limit
+        is_eligible = head.allows_fast_path and len(self.streams) < self._call_limit
         message = self._whole_message(stream_id, data, stop) if is_eligible else None
         if message is None:  # take the general path
             self._open_or_reject_stream(stream_id, head, timeout, ended=False)
@@ -389,12 +395,12 @@ class ServerConnection(Sender):
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
             if head.malformed is not None:
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, head.malformed)
-            if len(self.streams) >= self._stream_limit:
+            if len(self.streams) >= (self._stream_limit if head.http1 else self._call_limit):
                 raise StreamFault(stream_id, ErrorCode.REFUSED_STREAM, "too many streams")
             if head.rejection is not None:
                 self._reject_head(stream_id, head.rejection, ended)
                 return
-            deadline = None if timeout is None else self._register_deadline(timeout)
+            deadline = None if timeout is None or head.http1 else self._register_deadline(timeout)
             self._open_stream(stream_id, head, deadline, ended)
         except StreamFault as fault:
             self._on_stream_fault(fault)
@@ -441,7 +447,7 @@ class ServerConnection(Sender):
         head = self._head_by_fields.get(key)
         is_cacheable = len(block) <= _MAX_CACHED_BLOCK_BYTES
         if head is None:
-            head = build_head(fields, self._routes)
+            head = build_head(fields, self._routes, self.http_route)
             if is_cacheable:
                 if len(self._head_by_fields) >= _MAX_CACHED_HEADS:
                     self._head_by_fields.clear()
@@ -455,7 +461,7 @@ class ServerConnection(Sender):
 
     def _open_stream(self, stream_id: int, head: RequestHead, deadline: float | None, ended: bool) -> None:
         """Add a stream to the table. A streaming call is reported now, a unary one when it is complete."""
-        reader = MessageReader(self.limits.max_message_bytes, head.encoding)
+        reader = BodyReader() if head.http1 else MessageReader(self.limits.max_message_bytes, head.encoding)
         send_window = self._initial_send_window
         stream_class = Stream if head.route.streaming else PartialRequest
         stream = stream_class(stream_id, head, reader, deadline, send_window, self._initial_receive_window)
@@ -534,7 +540,7 @@ class ServerConnection(Sender):
         """Split DATA into messages. Report those of a streaming call, and store the first of a unary call.
 
         Raises:
-            RpcError: a message prefix is invalid.
+            RpcError: a message prefix or a tiny compressed message is invalid.
         """
         if isinstance(stream, PartialRequest) and stream.message is not None:
             return  # a unary call has one message
@@ -602,7 +608,7 @@ class ServerConnection(Sender):
             self, stream.stream_id, stream.head, message, stream.deadline, stream.send_window, self._now
         )
         self.streams[stream.stream_id] = request
-        self._events.append(request)
+        self._events.append(CompressedRequest(request) if type(message) is Compressed else request)
 
     # -- budgets -------------------------------------------------------------------------------------
 
@@ -651,7 +657,8 @@ class ServerConnection(Sender):
             unread = 0
             # With admission, only ``allow`` takes a unary request beyond the initial window.
             gets_full_window = not self.needs_admission
-        window = self.limits.stream_window if gets_full_window else self._initial_receive_window
+        full_window = self.limits.body_window if stream.head.http1 else self.limits.stream_window
+        window = full_window if gets_full_window else self._initial_receive_window
         increment = window - stream.recv_window - unread
         is_worth_a_frame = increment * 2 >= window
         if is_worth_a_frame:
@@ -860,6 +867,14 @@ class ServerConnection(Sender):
             if isinstance(stream, Outgoing) and stream.chunks:
                 self._send_queued(stream)
 
+    def suspend_calls(self) -> None:
+        """Reject new gRPC calls as not processed, until ``resume_calls``. Other requests are served."""
+        self._call_limit = 0
+
+    def resume_calls(self) -> None:
+        """Undo ``suspend_calls``."""
+        self._call_limit = self._stream_limit
+
     # -- graceful shutdown
 
     def drain(self) -> None:
@@ -879,6 +894,7 @@ class ServerConnection(Sender):
         if not self.closed and not self._has_sent_final_goaway:
             self._has_sent_final_goaway = True
             self._stream_limit = 0
+            self._call_limit = 0
             self._write(goaway_frame(self.last_stream_id, ErrorCode.NO_ERROR))
 
     @property

@@ -15,6 +15,7 @@ class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
     max_frame_bytes: int = 16384  # announced; 16384 .. 2**24 - 1
     stream_window: int = 1 << 20  # receive window of a busy stream
     initial_window: int = 16 << 10  # of a new stream; a larger message needs admission
+    body_window: int = 64 << 10  # of a busy stream that is not gRPC; its handler does the admission
     connection_window: int = 16 << 20
     max_header_list_bytes: int = 64 << 10
     max_header_block_bytes: int = 64 << 10  # compressed, over all CONTINUATION frames

@@ -17,11 +17,11 @@ import msgspec
 from tercet.core.rpc_errors import Status
 
 from ..grpc import percent_encode
+from . import http1
 from .hpack import Field, encode_plain
 
 _REQUIRED_PSEUDO = (b":method", b":scheme", b":path")
 _PSEUDO = (*_REQUIRED_PSEUDO, b":authority")
-_CONNECTION_SPECIFIC = (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 _GRPC = "application/grpc"
 #: Visible ASCII except uppercase letters and the colon (RFC 9113, 8.2.1).
 _legal_name = re.compile(rb"[!-9;-@\[-~]+").fullmatch
@@ -90,6 +90,7 @@ class RequestHead(msgspec.Struct, frozen=True, kw_only=True):
     malformed: str | None  # why the stream must be reset with PROTOCOL_ERROR
     rejection: bytes | None  # error response to send instead of calling a handler
     allows_fast_path: bool  # a valid unary request that one DATA frame may complete
+    http1: bytes = b""  # the head in HTTP/1.1, if the request is not gRPC and has a route
 
 
 def status_block(code: int, message: str, initial: bool) -> bytes:
@@ -126,7 +127,7 @@ def _why_malformed(fields: list[Field]) -> str | None:
         has_regular_field = True
         if not _legal_name(name):
             return "invalid character in a field name"
-        if name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
+        if name in http1.CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
             return "connection-specific field"
         if b"\0" in value or b"\r" in value or b"\n" in value:
             return "control character in a field value"
@@ -141,11 +142,15 @@ def malformed_trailers(fields: list[Field]) -> bool:
     return any(not _legal_name(name) for name, _ in fields)
 
 
+def _is_grpc(content_type: str) -> bool:
+    return content_type == _GRPC or content_type.startswith((_GRPC + "+", _GRPC + ";"))
+
+
 def _rejection_block(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
     """Return the error response for an unroutable request, or None. The texts match grpc-go."""
     if method != "POST":
         return _http_error_block(b"405", b"http2: only POST is served here")
-    if content_type != _GRPC and not content_type.startswith((_GRPC + "+", _GRPC + ";")):
+    if not _is_grpc(content_type):
         return _http_error_block(
             b"415", percent_encode(f'invalid gRPC request content-type "{content_type}"')
         )
@@ -176,8 +181,11 @@ def _split_fields(fields: list[Field]) -> tuple[dict[bytes, str], dict[str, str]
     return pseudo, metadata
 
 
-def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
-    """Validate the fields of a request (without ``grpc-timeout``) and look up its route."""
+def build_head(fields: list[Field], routes: Mapping[str, Route], http_route: Route | None) -> RequestHead:
+    """Validate the fields of a request (without ``grpc-timeout``) and look up its route.
+
+    A request that is not gRPC gets ``http_route``, or is rejected if that is None.
+    """
     malformed = _why_malformed(fields)
     pseudo, metadata = _split_fields(fields)
     # The fields of the protocol itself are not metadata.
@@ -196,7 +204,13 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
     if route is not NO_ROUTE:
         route = route.for_version(metadata.get("client-api-version", ""))
     rejection = None
-    if malformed is None:
+    http1_head: bytes | None = b""
+    if malformed is None and http_route is not None and not _is_grpc(content_type):
+        route = http_route
+        http1_head = http1.request_head(fields)
+        if http1_head is None:
+            malformed = "invalid character in a pseudo-header field"
+    elif malformed is None:
         rejection = _rejection_block(pseudo.get(b":method", ""), path, content_type, routes)
     # The fast path does not compare the size of the body with content-length.
     needs_no_checks = malformed is None and rejection is None and content_length is None
@@ -209,4 +223,5 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
         malformed=malformed,
         rejection=rejection,
         allows_fast_path=needs_no_checks and route is not NO_ROUTE and not route.streaming,
+        http1=http1_head or b"",
     )

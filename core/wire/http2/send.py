@@ -29,7 +29,7 @@ from .frames import (
     headers_frames,
     reset_frame,
 )
-from .hpack import encode_plain
+from .hpack import Field, encode_plain
 from .limits import Http2Limits
 from .request_head import status_block
 from .streams import Event, Outgoing, PartialRequest, Stream, StreamReset, StreamWritable, UnaryRequest
@@ -250,6 +250,32 @@ class Sender:
         if not stream.chunks:
             self._send_trailers(stream)
 
+    def send_fields(self, stream: Stream, fields: list[Field]) -> None:
+        """Send the headers of a response that is not gRPC. Does nothing if the stream has ended."""
+        if not stream.finished:
+            self.responses += 1
+            self._write_headers(stream.stream_id, encode_plain(fields), end_stream=False)
+
+    def send_body(self, stream: Stream, data: bytes) -> None:
+        """Send or queue a part of the body that follows ``send_fields``."""
+        if not stream.finished:
+            self.responses += 1
+            self._enqueue(stream, data)
+
+    def end_response(self, stream: Stream, trailers: list[Field]) -> None:
+        """End a response that is not gRPC after its queued data. ``trailers`` may be empty."""
+        if not stream.finished:
+            stream.finished = True
+            stream.trailers = encode_plain(trailers)
+            if not stream.chunks:
+                self._send_trailers(stream)
+
+    def abort_response(self, stream: Stream) -> None:
+        """Reset the stream of an incomplete response, so that its body does not look complete."""
+        if not stream.finished:
+            self._discard_stream(stream)
+            self._send_reset(stream.stream_id, ErrorCode.INTERNAL_ERROR)
+
     def expire(self, now: float) -> None:
         """Fail every request past its deadline with DEADLINE_EXCEEDED. Cheap if there is none.
 
@@ -426,7 +452,10 @@ class Sender:
         self._waiting_streams.pop(stream.stream_id, None)  # its window may have opened while it was queued
         self._release_buffers(stream)
         del self.streams[stream.stream_id]
-        self._write_headers(stream.stream_id, stream.trailers, end_stream=True)
+        if stream.trailers:
+            self._write_headers(stream.stream_id, stream.trailers, end_stream=True)
+        else:
+            self._write(FRAME.pack(0, 0, FrameType.DATA, Flag.END_STREAM, stream.stream_id))
         if stream.remote_open:
             self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 
 from ..grpc import MessageReader
+from .http1 import BodyReader
 from .request_head import RequestHead
 
 
@@ -108,7 +109,7 @@ class PartialRequest:
         self,
         stream_id: int,
         head: RequestHead,
-        reader: MessageReader,
+        reader: MessageReader | BodyReader,
         deadline: float | None,
         send_window: int,
         recv_window: int,
@@ -139,7 +140,7 @@ class Outgoing:
 
 
 class Stream(Outgoing):
-    """A streaming call, in both directions."""
+    """A streaming call, in both directions, or a request that is not gRPC."""
 
     __slots__ = (
         "context",
@@ -157,7 +158,7 @@ class Stream(Outgoing):
         self,
         stream_id: int,
         head: RequestHead,
-        reader: MessageReader,
+        reader: MessageReader | BodyReader,
         deadline: float | None,
         send_window: int,
         recv_window: int,
@@ -177,6 +178,12 @@ class Stream(Outgoing):
         self.context: Any = None  # reserved for the driver
 
 
+class CompressedRequest(msgspec.Struct, frozen=True):
+    """A complete unary request whose message the driver must decompress."""
+
+    request: UnaryRequest
+
+
 class StreamOpened(msgspec.Struct, frozen=True):
     """A streaming call has started; ``stream.head.route`` holds its handler."""
 
@@ -184,7 +191,7 @@ class StreamOpened(msgspec.Struct, frozen=True):
 
 
 class MessageReceived(msgspec.Struct, frozen=True):
-    """One message of a streaming call. Call ``consumed`` once the handler has read it."""
+    """One message of a streaming call, maybe ``Compressed``. Call ``consumed`` once it has been read."""
 
     stream: Stream
     message: bytes
@@ -208,4 +215,12 @@ class StreamWritable(msgspec.Struct, frozen=True):
     stream: Stream
 
 
-Event: TypeAlias = UnaryRequest | StreamOpened | MessageReceived | HalfClosed | StreamReset | StreamWritable
+Event: TypeAlias = (
+    UnaryRequest
+    | CompressedRequest
+    | StreamOpened
+    | MessageReceived
+    | HalfClosed
+    | StreamReset
+    | StreamWritable
+)

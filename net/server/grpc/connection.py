@@ -11,14 +11,16 @@ from __future__ import annotations
 import contextlib
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cached_property, partial
 
 import trio
 
-from tercet.core.rpc_errors import TOO_MANY_REQUESTS
+from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError
 from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.http2.send import Completion
 from tercet.core.wire.http2.streams import (
+    CompressedRequest,
     Event,
     HalfClosed,
     MessageReceived,
@@ -35,10 +37,12 @@ from tercet.net.common.work import WorkReport
 from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
-from ...common.call import UnaryTask
+from ...common.call import UnaryCall, UnaryTask
 from ..pipeline import PipelinedStream
 from ..sending import send_some
 from ..state import ServerState
+from .decompression import Decompressor
+from .http_streams import LARGE_BODIES_MAX, HttpStream
 from .large_requests import LargeRequests
 from .streams import GrpcPipelinedCall, GrpcStreamCall, GrpcUnaryTask
 
@@ -67,14 +71,19 @@ def _already_closed() -> None:
 class GrpcConnection:
     """Runs one connection. ``ClientServer`` creates it after detecting the HTTP/2 preface."""
 
-    def __init__(self, server: ServerState, transport: Connection) -> None:
-        """Set up the HTTP/2 state and the memory accounts of a connection. Nothing is read before ``run``."""
+    def __init__(self, server: ServerState, transport: Connection, http_route: Route | None) -> None:
+        """Set up the HTTP/2 state and the memory accounts of a connection. Nothing is read before ``run``.
+
+        ``http_route`` has the ``Http1Handler`` for the requests that are not gRPC. None rejects them.
+        """
         self.server = server
         self.remote = transport.remote
+        self.secure: bool = getattr(transport, "secure", False)
         #: The common name of the client certificate, or "" if there is none.
         self.client_common_name = client_common_name(transport)
         self.protocol = ServerConnection(server.limits.http2, server.routes, server.flusher.dirty)
         self.protocol.owner = self
+        self.protocol.http_route = http_route
         self.account = Account(server.world.response_memory, self._close_stalled_reader)
         self.protocol.account = self.account
         self.protocol.needs_admission = True
@@ -101,13 +110,23 @@ class GrpcConnection:
         self._deferred_calls: deque[Callable[[], None]] = deque()  # reading pauses until they start
         self.calls_with_input: list[GrpcPipelinedCall] = []  # they have received requests in this read
         # The calls whose streams were reset, and whose handlers have not been cancelled yet.
-        self._calls_to_cancel: list[GrpcStreamCall | GrpcPipelinedCall | GrpcUnaryTask] = []
+        self._calls_to_cancel: list[GrpcStreamCall | GrpcPipelinedCall | GrpcUnaryTask | HttpStream] = []
         self._writing = False
         self._broken = False
         self._closing = False
         self._has_input_ended = False  # EOF, or the preface timed out
         self._nursery: trio.Nursery | None = None
         self._reader_scope = trio.CancelScope()
+
+    @cached_property
+    def decompressor(self) -> Decompressor:
+        """Decompresses this connection's requests. Most connections never need it."""
+        return Decompressor(self.server.world, self._large_requests, self.protocol.limits.max_message_bytes)
+
+    @cached_property
+    def large_bodies(self) -> trio.Semaphore:
+        """See ``LARGE_BODIES_MAX``."""
+        return trio.Semaphore(LARGE_BODIES_MAX)
 
     async def run(self, first_bytes: bytes) -> None:
         """Serve until disconnect, protocol shutdown or cancellation, then close the transport."""
@@ -286,6 +305,10 @@ class GrpcConnection:
                     budget.end_step()
             elif type(event) is StreamOpened:
                 self._serve_stream(event.stream)
+            elif isinstance(event, CompressedRequest):
+                task = GrpcUnaryTask(self, event.request)
+                event.request.context = task
+                self._start_or_defer_task(partial(task.run, UnaryTask(self._decompress_and_serve)))
             elif (call := event.stream.context) is None:
                 pass  # the call has ended
             elif type(event) is MessageReceived:
@@ -336,9 +359,23 @@ class GrpcConnection:
         if type(handler) is PipelinedStream:
             stream.context = GrpcPipelinedCall(self, stream, handler.handler)
         else:
-            call = GrpcStreamCall(self, stream)
+            call = HttpStream(self, stream) if stream.head.http1 else GrpcStreamCall(self, stream)
             stream.context = call
             self._start_or_defer_task(partial(call.run, handler))
+
+    async def _decompress_and_serve(self, request: UnaryCall) -> None:
+        """Pass a request to its handler once it is decompressed, or fail it."""
+        assert isinstance(request, UnaryRequest)
+        try:
+            await self.decompressor.decompress_request(request)
+        except RpcError as error:
+            request.fail(error.code, error.message)
+            return
+        handler = request.head.route.handler
+        if type(handler) is UnaryTask:
+            await handler.run(request)
+        else:
+            await self.server.dispatch_budget.call(partial(_serve_if_open, request))
 
     def _start_or_defer_task(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start the task of a handler: now, or later if the dispatch budget is spent."""

@@ -7,7 +7,9 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
+from tercet.core.wire.compression import Compressed
 from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.request_head import RequestHead
 from tercet.core.wire.http2.streams import PartialRequest, Stream, UnaryRequest
 from tercet.net.common.request_memory import RequestAccount, Upload
 
@@ -71,6 +73,37 @@ class LargeRequests:
                 # Thousands may wait, so visit a stream again only when the protocol reports it.
                 del protocol.active_requests[stream_id]
                 self._update_stream(stream_id, stream, upload)
+
+    @property
+    def free_bytes(self) -> int:
+        """The size up to which a message needs no admission."""
+        return self._protocol.limits.announced_window
+
+    def begin_arrived(self, head: RequestHead, size: int) -> Upload:
+        """Return an upload for a message that will expand to ``size`` bytes. The caller must release it.
+
+        Raises:
+            RpcRejected: Too many uploads are waiting.
+        """
+        if self.account.is_full:
+            raise TOO_MANY_REQUESTS.fresh()
+        upload = self.account.begin(size, self.free_bytes, head.metadata, self._common_name, lambda: None)
+        self.account.arrive(upload)
+        return upload
+
+    def upload_of(self, request: UnaryRequest, size: int) -> Upload:
+        """Like ``begin_arrived``, but the upload is released when the request has a response.
+
+        A request that was large before its decompression keeps its upload. With a second one, it could wait
+        for the memory that it holds itself.
+        """
+        stream_id = request.stream_id
+        if stream_id not in self._uploads:
+            self._uploads[stream_id] = self.begin_arrived(request.head, size)
+            self._message_offsets[stream_id] = 0
+            self._protocol.large_requests[stream_id] = None
+            self._protocol.active_requests[stream_id] = None
+        return self._uploads[stream_id]
 
     def _record_arrival(self, upload: Upload) -> None:
         if not upload.has_arrived:
@@ -168,4 +201,4 @@ class LargeRequests:
 def _may_block(request: UnaryRequest) -> bool:
     """Return whether the call can wait for other clients, as Lock does. It must not hold up their writes."""
     handler = request.head.route.handler
-    return type(handler) is UnaryTask and handler.may_block
+    return type(handler) is UnaryTask and handler.may_block and type(request.message) is not Compressed

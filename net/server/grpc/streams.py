@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 import trio
 
+from tercet.core.wire.compression import TINY_BYTES, Compressed, too_large
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream, UnaryRequest
 from tercet.net.common.response_memory import Account
@@ -20,6 +21,7 @@ from ...common.call import StreamHandler, UnaryTask
 from ...connections.handler_errors import status_of
 from ..pipeline import RequestBatch, StreamClient
 from ..state import ServerState
+from .decompression import Decompressor
 
 #: Estimated work to serve a request. One read can contain thousands of them.
 _MESSAGE_SECONDS: Final = 20e-6  # Fixed: time on this host's CPU.
@@ -40,6 +42,9 @@ class _Connection(Protocol):
 
     @property
     def client_common_name(self) -> str: ...
+
+    @property
+    def decompressor(self) -> Decompressor: ...
 
     def report_unread(self, accepted_bytes: int = 0) -> None: ...
 
@@ -140,16 +145,22 @@ class GrpcStreamCall(_OpenStream):
                 self._record_end(success=success)
 
     async def receive(self) -> bytes | None:
-        """Return the next serialized request, or None once the client has half-closed."""
+        """Return the next serialized request, or None once the client has half-closed.
+
+        Raises:
+            RpcRejected: See ``Decompressor``.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._budget.reserve(_MESSAGE_SECONDS)
         while not self._inbox:
             if self._half_closed:
                 return None
             await self._arrived.park()
-        message = self._inbox.popleft()
+        message = self._inbox[0]  # it stays there if the decompression is cancelled
+        if type(message) is Compressed:
+            message = await self._connection.decompressor.decompress_message(self._stream, message)
         self._stream.head.route.received += 1
-        self._connection.protocol.consumed(self._stream, (message,))
+        self._connection.protocol.consumed(self._stream, (self._inbox.popleft(),))
         self._connection.server.flusher.request()
         return message
 
@@ -213,6 +224,11 @@ class GrpcPipelinedCall(_OpenStream):
         stream = self._stream
         common_name = self._connection.client_common_name
         stream.head.route.received += len(self._arrived)
+        # Thousands of requests may await their responses, so none may expand. A renewal takes 11 bytes.
+        if stream.head.encoding and any(type(message) is Compressed for message in self._arrived):
+            error = too_large(TINY_BYTES)
+            self.finish(error.code, error.message)
+            self.cancel()
         while self._arrived and not stream.finished:
             messages = self._arrived[:_BATCH_REQUESTS]
             del self._arrived[:_BATCH_REQUESTS]

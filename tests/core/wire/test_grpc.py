@@ -30,7 +30,7 @@ def test_reader_reassembles_messages_from_any_split(messages: list[bytes], cuts:
 @pytest.mark.parametrize(
     ("prefix", "encoding", "code", "text"),
     [
-        (b"\1\0\0\0\1", "gzip", 12, 'grpc: Decompressor is not installed for grpc-encoding "gzip"'),
+        (b"\1\0\0\0\1", "zstd", 12, 'grpc: Decompressor is not installed for grpc-encoding "zstd"'),
         (b"\1\0\0\0\1", "", 13, "grpc: compressed flag set with identity or empty encoding"),
         (b"\2\0\0\0\1", "", 13, "grpc: received unexpected payload format 2"),
         (b"\0\0\0\3\xe9", "", 8, "grpc: received message larger than max (1001 vs. 1000)"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
+from random import Random
 from typing import Any, TypeVar
 
 import grpc
@@ -58,6 +59,17 @@ async def test_unary_messages_of_all_sizes_round_trip() -> None:
             assert await _run(_unary(channel), message) == message
 
 
+async def test_compressed_messages_of_all_sizes_round_trip() -> None:
+    messages = [b"x" * 100, bytes(10_000), Random(1).randbytes(50_000) + bytes(50_000), bytes(2 << 20)]
+    services = Services({PUT: echo}, {WATCH: echo_stream})
+    async with serving(services) as (_, address), _channel(address) as channel:
+        for message in messages:
+            assert await _run(_unary(channel), message, compression=grpc.Compression.Gzip) == message
+        stream = channel.stream_stream(WATCH, _same, _same)
+        responses = await _run(stream, iter(messages), compression=grpc.Compression.Gzip)
+        assert await trio.to_thread.run_sync(list, responses) == messages
+
+
 async def test_large_response_arrives_intact() -> None:
     def big(call: UnaryCall) -> None:
         call.reply(bytes(20_000_000))
@@ -82,9 +94,13 @@ async def test_transport_errors_match_grpc_go() -> None:
             8,
             "grpc: received message larger than max (2097153 vs. 2097152)",
         )
-        assert await _fails(put, b"x" * 100, compression=grpc.Compression.Gzip) == (
+        assert await _fails(put, bytes(2097153), compression=grpc.Compression.Gzip) == (
+            8,
+            "grpc: received message after decompression larger than max 2097152",
+        )
+        assert await _fails(put, b"x" * 100, compression=grpc.Compression.Deflate) == (
             12,
-            'grpc: Decompressor is not installed for grpc-encoding "gzip"',
+            'grpc: Decompressor is not installed for grpc-encoding "deflate"',
         )
         assert await _fails(_unary(channel, "/etcdserverpb.KV/Nope"), b"") == (
             12,

@@ -25,7 +25,7 @@ from tests.support.net.idle_replica import (
     idle_replica,
 )
 
-__all__ = ["Client", "Methods", "http_replica", "serve_http"]
+__all__ = ["Client", "Methods", "Secure", "http_replica", "serve_http"]
 
 
 def http_replica(
@@ -160,7 +160,7 @@ class Client:
         return await self.connection.receive(1) == b""
 
 
-class _Secure:
+class Secure:
     """A connection wrapper that claims to use TLS."""
 
     secure = True
@@ -183,7 +183,7 @@ async def serve_http(
     async def one(connection: Connection) -> None:
         try:
             first = await connection.receive(65536)
-            await handler(world, _Secure(connection) if secure else connection, first)  # type: ignore[arg-type]
+            await handler(world, Secure(connection) if secure else connection, first)  # type: ignore[arg-type]
         finally:
             connection.close()
 

@@ -26,6 +26,7 @@ class Client:
         self.data: dict[int, bytes] = {}
         self.status: dict[int, dict[str, str]] = {}
         self.ended: list[int] = []
+        self.resets: dict[int, int] = {}
         self.goaways: list[tuple[int, int]] = []
         self.acknowledge = True
 
@@ -45,6 +46,18 @@ class Client:
         await self.push()
         return stream_id
 
+    async def upload(self, stream_id: int, data: bytes, *, end: bool = True) -> None:
+        """Send DATA as flow control allows."""
+        while data:
+            await self.until(lambda: self.h2.local_flow_control_window(stream_id) > 0)
+            size = min(16000, self.h2.local_flow_control_window(stream_id))
+            self.h2.send_data(stream_id, data[:size])
+            data = data[size:]
+            await self.push()
+        if end:
+            self.h2.end_stream(stream_id)
+            await self.push()
+
     async def push(self) -> None:
         await self.transport.send_all(self.h2.data_to_send())
 
@@ -61,6 +74,8 @@ class Client:
                 self.status.setdefault(event.stream_id, {}).update(named)
             elif isinstance(event, h2.events.StreamEnded):
                 self.ended.append(event.stream_id)
+            elif isinstance(event, h2.events.StreamReset):
+                self.resets[event.stream_id] = int(event.error_code)
             elif isinstance(event, h2.events.ConnectionTerminated):
                 self.goaways.append((int(event.error_code or 0), int(event.last_stream_id or 0)))
         with contextlib.suppress(OSError):
