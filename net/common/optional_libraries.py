@@ -19,6 +19,7 @@ LOWEST_VERSIONS: Final = {
     "opentelemetry-exporter-otlp-proto-grpc": "1.46",
     "opentelemetry-sdk": "1.46",
     "pluggy": "1.2",
+    "psycopg": "3.1.18",
     "pydantic": "2.12",
     "pytest": "8.4",
     "time-machine": "3.2",

@@ -43,6 +43,7 @@ _STAND_INS: Final = {
             "psycopg2._connect",
         )
     },
+    "psycopg.connection.conninfo_to_dict": libpq.parse_conninfo,
     "psycopg.waiting.wait": libpq.in_python("wait_poll"),
     "psycopg.waiting.wait_connect": libpq.in_python("wait_connect_gen"),
     "psycopg.waiting._ready": libpq.in_python("_ready_poll"),

@@ -29,6 +29,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
+from tercet.net.common.optional_libraries import require_recent
+
 from ...engine.escape_guard import Escape, is_guarded_thread
 from ...host_os.io.polling import new_poll
 from ...host_os.kernel import FIRST_DESCRIPTOR, Kernel, block, current_kernel, current_process, os_error
@@ -150,6 +152,12 @@ def redirecting(name: str) -> Callable[..., Any]:
         return original(*args, **options)
 
     return stand_in
+
+
+def parse_conninfo(*args: Any, **options: Any) -> Any:
+    """Reject a psycopg that lacks the functions of ``redirecting``. Each version calls this to connect."""
+    require_recent("psycopg")
+    return unwrap(sys.modules["psycopg.connection"].conninfo_to_dict)(*args, **options)
 
 
 def in_python(function: str) -> Callable[..., Any]:

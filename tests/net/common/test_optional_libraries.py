@@ -136,7 +136,8 @@ USES = [
 
 
 def test_each_library_has_a_test() -> None:
-    assert {name for name, _ in USES} | {"anyio", "pydantic"} == LOWEST_VERSIONS.keys()
+    tested_elsewhere = {"anyio", "pydantic", "psycopg"}  # psycopg: tests/sim/applications/servers
+    assert {name for name, _ in USES} | tested_elsewhere == LOWEST_VERSIONS.keys()
 
 
 @pytest.mark.costly

@@ -27,6 +27,7 @@ import sqlalchemy.ext.asyncio
 import trio
 
 import tercet
+from tercet.net.common import optional_libraries
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.faults.catalog import Fault
 
@@ -366,6 +367,13 @@ def test_each_command_uses_its_own_copy_of_the_driver(new_world, driver, tmp_pat
             await program.wait()
 
     new_world(db="postgresql").run(test)
+
+
+def test_old_psycopg_is_rejected_before_it_connects(with_postgresql, monkeypatch):
+    monkeypatch.setitem(optional_libraries.LOWEST_VERSIONS, "psycopg", "99")
+    monkeypatch.setattr(optional_libraries, "is_too_old", optional_libraries.is_too_old.__wrapped__)
+    with pytest.raises(ImportError, match="needs psycopg 99 or later"):
+        with_postgresql(lambda: psycopg.connect("host=db"))
 
 
 def test_connection_of_an_earlier_run_is_an_escape(with_postgresql):
