@@ -72,7 +72,9 @@ class JwtTokens:
         self._ttl = parse_duration(options["ttl"]) if options.get("ttl") else _TTL_SECONDS
         public = read(options["pub-key"]) if options.get("pub-key") else b""
         private = read(options["priv-key"]) if options.get("priv-key") else b""
-        self._verification_key, self._signing_key = _load_keys(self._method, public, private)
+        verification_key, signing_key = _load_keys(self._method, public, private)
+        self._verification_key = _bind(verification_key, self._method)
+        self._signing_key = None if signing_key is None else _bind(signing_key, self._method)
         self._wall_clock = wall
         self._verified: dict[str, _VerifiedToken] = {}
 
@@ -83,6 +85,7 @@ class JwtTokens:
     def issue(self, secret: str, index: str, name: str, revision: int) -> str:
         """Sign a token for a user at an auth revision. Raises ``RpcError`` without a private key."""
         self.require_signing()
+        assert self._signing_key is not None
         claims = {"username": name, "revision": revision, "exp": int(self._wall_clock() + self._ttl)}
         return jwt.encode(claims, self._signing_key, algorithm=self._method)
 
@@ -140,6 +143,11 @@ class JwtTokens:
 
 def _is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
+
+
+def _bind(key: Any, method: str) -> jwt.PyJWK:
+    """Return a key that PyJWT uses only with ``method``. PyJWT 2.16 deprecates keys that lack a method."""
+    return jwt.PyJWK(jwt.get_algorithm_by_name(method).to_jwk(key, as_dict=True), method)
 
 
 def _load_keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:

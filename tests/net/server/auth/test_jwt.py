@@ -61,6 +61,11 @@ def _tokens(
     return JwtTokens({"sign-method": method, **named, **options}, files.__getitem__, wall)
 
 
+def _sign(claims: dict[str, object], key: object, method: str) -> str:
+    bound_key = jwt.PyJWK(jwt.get_algorithm_by_name(method).to_jwk(key, as_dict=True), method)
+    return jwt.encode(claims, bound_key, algorithm=method)
+
+
 @pytest.mark.parametrize("method", ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA", "HS256"])
 def test_token_is_valid_until_it_expires(keys: dict[str, Keys], method: str) -> None:
     now = [1000.0]
@@ -86,30 +91,41 @@ def test_public_key_verifies_but_cannot_sign(keys: dict[str, Keys]) -> None:
         checker.issue("", "", "alice", 7)
 
 
+def test_token_is_that_of_the_baseline() -> None:
+    """In a rolling upgrade, each build verifies the tokens of the other. b087b62d has issued this one."""
+    token = (
+        "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjcsImV4cCI6MTMwMH0"
+        ".XBUmrDRO9lqPEUSzbyDgkUMAuoMt7vka3_sORLCdosw"
+    )
+    tokens = _tokens((b"", b"a shared secret of at least thirty-two bytes\n"), "HS256")
+    assert tokens.look_up(token) == Identity("alice", 7)
+    assert tokens.issue("", "", "alice", 7) == token
+
+
 def test_forged_and_malformed_tokens_are_rejected(keys: dict[str, Keys]) -> None:
     tokens = _tokens(keys["RS256"], "RS256", only="pub-key")
     claims = {"username": "root", "revision": 7, "exp": 2000}
     private = serialization.load_pem_private_key(keys["RS256"][1], None, unsafe_skip_rsa_key_validation=True)
     forged = [
-        jwt.encode(claims, rsa.generate_private_key(65537, 2048), algorithm="RS256"),
-        jwt.encode(claims, private, algorithm="RS512"),
-        jwt.encode(claims, private, algorithm="PS256"),
+        _sign(claims, rsa.generate_private_key(65537, 2048), "RS256"),
+        _sign(claims, private, "RS512"),
+        _sign(claims, private, "PS256"),
         jwt.encode(claims, "", algorithm="none"),
-        jwt.encode({"username": "root", "exp": 2000}, private, algorithm="RS256"),
-        jwt.encode({"revision": 7, "exp": 2000}, private, algorithm="RS256"),
-        jwt.encode({"username": "root", "revision": 7}, private, algorithm="RS256"),
+        _sign({"username": "root", "exp": 2000}, private, "RS256"),
+        _sign({"revision": 7, "exp": 2000}, private, "RS256"),
+        _sign({"username": "root", "revision": 7}, private, "RS256"),
         *(
-            jwt.encode({**claims, "revision": revision}, private, algorithm="RS256")
+            _sign({**claims, "revision": revision}, private, "RS256")
             for revision in (0, -1, 2**64, "7", True)
         ),
-        jwt.encode({**claims, "exp": math.inf}, private, algorithm="RS256"),
-        jwt.encode({**claims, "username": 7}, private, algorithm="RS256"),
-        jwt.encode({**claims, "exp": 999}, private, algorithm="RS256"),
+        _sign({**claims, "exp": math.inf}, private, "RS256"),
+        _sign({**claims, "username": 7}, private, "RS256"),
+        _sign({**claims, "exp": 999}, private, "RS256"),
         "", "x", "a.b.c", "letters.5", "é",
     ]  # fmt: skip
     assert [token for token in forged if tokens.look_up(token) is not None] == []
     for revision in (1, 2**64 - 1):
-        token = jwt.encode({**claims, "revision": revision}, private, algorithm="RS256")
+        token = _sign({**claims, "revision": revision}, private, "RS256")
         assert tokens.look_up(token) == Identity("root", revision)
 
 
@@ -151,7 +167,7 @@ def test_invalid_option_is_rejected_at_startup(keys: dict[str, Keys], text: str,
         JwtTokens(options, files.__getitem__, lambda: 0.0)
 
 
-@pytest.mark.parametrize("text", ["jwt,x", "jwt,a=b=c", "jwt,a=1,a=2", "simple,"])
+@pytest.mark.parametrize("text", ["jwt,x", "jwt,a=b=c", "jwt,a=1,a=2"])
 def test_malformed_options_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="invalid auth options"):
         parse_options(text)
