@@ -20,6 +20,10 @@ TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
 FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/test_wal_sweeps.py
+# `make test-lowest` runs the basic tests of these paths, which cover the main use of most dependencies.
+LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/net/server/auth/test_jwt.py \
+	tests/net/proxies/dns/test_zone.py tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py \
+	tests/e2e/test_restart.py
 # The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
@@ -27,7 +31,7 @@ NIGHTLY_MINUTES ?= 30
 NIGHTLY_PARTS ?= tool-test-nightly tool-test-unpinned new-seeds tool-zoo tool-test-blocks tool-simulate-packages \
 	tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
 
-.PHONY: help install cluster fast check unit test test-extended test-packages lint-scripts coverage nightly docs dist clean
+.PHONY: help install cluster fast check unit test test-extended test-packages test-lowest lint-scripts coverage nightly docs dist clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -38,7 +42,8 @@ help:
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
 	@echo "make test-extended  costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
 	@echo "make test-packages  published packages in the simulator, and the newest Python and Hypothesis"
-	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the three test targets"
+	@echo "make test-lowest    test storage, state machines and a restart with the lowest allowed dependencies; about a minute"
+	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the four test targets"
 	@echo "make coverage       report the branches that the basic tests take, by package; select with PYTEST_ARGS"
 	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
@@ -82,6 +87,10 @@ test-extended: software
 test-packages: bytecode debian
 	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers tool-test-newest-python \
 		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
+
+test-lowest: WORKERS = 2  # these tests do not wait
+test-lowest: lowest-versions
+	$(LOWEST_VENV)/bin/pytest -q $(PYTEST_OPTIONS) --tier=basic $(LOWEST_TESTS) $(PYTEST_ARGS)
 
 lint-scripts: tool-lint-scripts
 

@@ -25,7 +25,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, lint-scripts, test-packages, test-extended]
+        target: [test, test-lowest, lint-scripts, test-packages, test-extended]
     container: &container
       # The tests install packages of Debian 12, and build etcd with Go.
       image: golang:1.26-bookworm

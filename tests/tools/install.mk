@@ -7,10 +7,10 @@ BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
 # What `make test-extended` needs in addition.
 DEBIAN_PACKAGES := nghttp2-client chromium postgresql redis-server gcc libc6-dev golang-go golang-etcd-server-dev prometheus \
-	bind9-dnsutils haproxy dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter jq fuse3 e2fsprogs
-PROGRAMS := h2load chromium node npm psql redis-server cc prometheus dig haproxy dnsperf named unbound dnsmasq pk12util prometheus-node-exporter jq \
+	bind9-dnsutils haproxy nginx dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter jq fuse3 e2fsprogs
+PROGRAMS := h2load chromium node npm psql redis-server cc prometheus dig haproxy nginx dnsperf named unbound dnsmasq pk12util prometheus-node-exporter jq \
 	fusermount3 mkfs.ext4
-# Debian installs HAProxy in a directory that is only on root's path.
+# Debian installs HAProxy and nginx in a directory that is only on root's path.
 export PATH := $(PATH):/usr/sbin
 # etcd 3.4's v2 tests are built from Debian's sources with Debian's Go compiler.
 FILES := /usr/lib/go/bin/go /usr/share/gocode/src/go.etcd.io/etcd
@@ -25,10 +25,15 @@ BIOME := 2.6.12
 ACTIONLINT := 1.7.12
 # The newest release that pyproject.toml allows. constraints.txt can lag behind, because seeded tests depend on its draws.
 NEWEST_HYPOTHESIS := 6.179.0
+# The installer that can select the lowest allowed versions, and the environment that gets them.
+UV := 0.14.0
+LOWEST_VENV := build/lowest
+# The part of the extra `dev` that `make test-lowest` needs. The rest would raise the versions of Tercet's dependencies.
+LOWEST_DEV := 'anyio>=4.6' 'pydantic>=2.12' 'pytest-timeout>=2.3' 'pytest-trio>=0.8' 'pytest-xdist>=3.8'
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
-.PHONY: software bytecode debian-basic debian debootstrap ssh tools etcd-tools
+.PHONY: software bytecode lowest-versions debian-basic debian debootstrap ssh tools etcd-tools
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -57,6 +62,13 @@ endef
 
 bytecode: $(VENV)/.dev-installed
 	@$(BIN)/python -m compileall -q src/tercet core net sim jepsen_like reports
+
+# The environment is new each time, because an installer keeps a version that satisfies the range.
+lowest-versions:
+	$(PYTHON) -m venv --clear $(LOWEST_VENV)
+	$(LOWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check uv==$(UV)
+	$(LOWEST_VENV)/bin/uv pip install --quiet --python $(LOWEST_VENV)/bin/python --resolution lowest-direct \
+		-e '.[testing,tracing,dask]' $(LOWEST_DEV)
 
 # Install the software that the tests of the other tiers need.
 software:
