@@ -21,6 +21,7 @@ import msgspec
 from tercet import core
 from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_options, read_credentials
 from tercet.net.common.command_hints import command
+from tercet.net.common.user_input import split_list
 from tercet.net.real.cgroup import available_workers
 from tercet.sim.common.output_files import OutputFile
 from tercet.sim.faults.catalog import describe_schedule
@@ -248,7 +249,7 @@ def _require_loadable(workloads: tuple[str, ...]) -> None:
 
 def _parse_cluster_sizes(text: str) -> list[int]:
     try:
-        return [int(part) for part in text.split(",")] if text else []
+        return [int(part) for part in split_list(text)]
     except ValueError:
         raise ValueError(f"--nodes: need comma-separated sizes from 1 to {NODES_MAX}, got {text!r}") from None
 

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.core.suggest import unknown_name_message
+from tercet.net.common.user_input import split_list
 from tercet.sim.faults.catalog import KINDS, parse_kinds, require_campaign_kinds
 
 from ..workloads.features.machines.mirrors import MIRRORS
@@ -131,7 +132,7 @@ def _parse_faults(text: str) -> Constraints:
 
 def _parse_names(what: str, text: str, known: Collection[str]) -> tuple[str, ...]:
     """Return the comma-separated names, or all that are known if ``text`` is empty."""
-    names = tuple(text.split(",") if text else known)
+    names = split_list(text) or tuple(known)
     for name in names:
         if name not in known:
             raise ValueError(unknown_name_message(what, name, known))

@@ -28,6 +28,7 @@ from tercet.net.client.rpc import Compare, Delete, Get, RpcClient, open_client
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, Unreachable
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common.address import read_url
+from tercet.net.common.user_input import split_list
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.real.world import real_world
@@ -69,8 +70,7 @@ def parse_endpoints(text: str, *, has_tls: bool) -> tuple[str, ...]:
     As in ``tercetctl``, an endpoint without a scheme uses TLS if there are TLS settings.
     """
     scheme = "https" if has_tls else "http"
-    parts = [part.strip() for part in text.split(",") if part.strip()]
-    return tuple(part if "://" in part else f"{scheme}://{part}" for part in parts)
+    return tuple(part if "://" in part else f"{scheme}://{part}" for part in split_list(text))
 
 
 def require_observable(plan: Plan) -> None:

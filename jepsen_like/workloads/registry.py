@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from tercet.core.suggest import unknown_name_message
+from tercet.net.common.user_input import split_list
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule
 from tercet.sim.faults.knobs import draw_value
@@ -169,7 +170,7 @@ def parse_workloads(text: str) -> tuple[str, ...]:
     if text.endswith(".py"):
         return (text,)
     names: list[str] = []
-    for name in filter(None, map(str.strip, text.split(","))):
+    for name in split_list(text):
         if name == "all":
             names += workload_names(features=True)
         else:

@@ -6,7 +6,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePath
 from typing import Literal
 
-from ..common.address import read_url
+from ..common.address import read_endpoint, read_url
+from ..common.user_input import check_seconds, displayable, split_list
+from ..config.goflags.go_format import parse_bool
 from ..real.client_world import client_world
 from ..tls.context import ClientCredentials
 from ..tls.directory import client_tls, reject_plaintext
@@ -79,12 +81,14 @@ def connect(
     Raises:
         ValueError: A duration is not positive, or an endpoint, the secret, a TLS setting or a file of ``tls``
             is invalid.
+        TypeError: An argument has a type that it cannot take, such as a text for a duration.
         OSError: ``cacert``, ``cert`` or ``key`` cannot be read.
     """
-    if timeout <= 0:
-        raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
-    if auto_sync_interval is not None and not auto_sync_interval > 0:
-        raise ValueError(f"auto_sync_interval must be > 0 seconds or None, got {auto_sync_interval}")
+    check_seconds("timeout", timeout)
+    if auto_sync_interval is not None:
+        check_seconds("auto_sync_interval", auto_sync_interval)
+    if insecure_skip_tls_verify not in (None, False, True):  # the text "false" would skip the verification
+        raise TypeError(f"insecure_skip_tls_verify must be True or False, got {insecure_skip_tls_verify!r}")
     if world is None:
         world = client_world("client")
     environment = world.environment
@@ -145,18 +149,20 @@ def _endpoint_urls(
     """Return the single addresses of the arguments or of ``ETCDCTL_ENDPOINTS``; None if both are omitted."""
     texts: list[str] = []
     for argument in endpoints:
-        if isinstance(argument, str):
-            texts.append(argument)
-        else:
-            texts.extend(argument)
+        is_list = isinstance(argument, Iterable) and not isinstance(argument, str)
+        texts += argument if is_list else [argument]  # type: ignore[list-item]
+    if not all(isinstance(text, str) for text in texts):
+        raise TypeError(displayable(f'endpoints must be texts such as "host:2379", got {endpoints!r}'))
     is_omitted = not endpoints or texts == [""]
     if is_omitted:
         from_environment = environment.get("ETCDCTL_ENDPOINTS", "")
         if not from_environment:
             return None
         texts = [from_environment]
-    addresses = [address.strip() for address in ",".join(texts).split(",")]
-    return [address for address in addresses if address]
+    urls = list(split_list(*texts))
+    for url in urls:
+        read_endpoint(url)
+    return urls
 
 
 def _tls_settings(
@@ -178,9 +184,10 @@ def _tls_settings(
 def _boolean_variable(environment: Mapping[str, str], name: str, *, default: bool) -> bool:
     """Return a Boolean environment variable; ``default`` if it is empty. Raises ``ValueError``."""
     text = environment.get(name) or str(default)
-    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
-        raise ValueError(f"{name} must be true or false, got {text!r}")
-    return text.lower() in ("1", "t", "true")
+    try:
+        return parse_bool(text)
+    except ValueError:
+        raise ValueError(f"{name} must be true or false, got {text!r}") from None
 
 
 def _credentials(environment: Mapping[str, str], user: str, password: str) -> tuple[str, str] | None:

@@ -14,12 +14,11 @@ Other members keep etcd's defaults, on which Kubernetes relies.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
-from ..common.address import Address, read_url
+from ..common.address import read_url
 from ..tls.settings import TlsError
 from .member_config import MemberConfig
 
@@ -41,7 +40,7 @@ def guard_node(config: MemberConfig, given: Collection[str]) -> MemberConfig:
         config = replace(config, reject_cross_origin=True)
     client_urls = (*config.listen_client_urls, *config.listen_client_http_urls)
     urls = (*config.listen_peer_urls, *client_urls)
-    is_local = all(_is_local(read_url(url)) for url in (*urls, *config.peers.values()))
+    is_local = all(read_url(url).is_local for url in (*urls, *config.peers.values()))
     if config.peers and not is_local and "initial-cluster-state" not in given:
         config = replace(config, founds_only_on_request=True)
     open_urls = [
@@ -52,20 +51,12 @@ def guard_node(config: MemberConfig, given: Collection[str]) -> MemberConfig:
         return config
     if not is_local:
         all_urls = (*open_urls, *urls, *config.peers.values())
-        remote_url = next(url for url in all_urls if not _is_local(read_url(url)))
+        remote_url = next(url for url in all_urls if not read_url(url).is_local)
         raise UnauthenticatedAccess(_describe_choices(config, remote_url, open_urls))
     if "host-whitelist" not in given:
         own_hosts = (read_url(url).server_name for url in (*urls, *config.advertised_urls))
         config = replace(config, host_whitelist=tuple(dict.fromkeys((*_LOOPBACK_HOSTS, *own_hosts))))
     return replace(config, serves_only_own_user=True)
-
-
-def _is_local(address: Address) -> bool:
-    try:
-        ip = ipaddress.ip_address(address.host)
-    except ValueError:
-        return bool(address.path) or address.host.lower() == "localhost"
-    return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
 
 
 def _describe_choices(config: MemberConfig, remote_url: str, open_urls: list[str]) -> str:

@@ -12,12 +12,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from tercet.net.common.user_input import displayable
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.tls.secret import Secret, SecretArgument, find_secret
 from tercet.net.tls.settings import TlsError
 
-from .flag_table import FLAGS, PRINT_AND_EXIT, TABLE, Effect, suggestion
+from .flag_table import FLAGS, PASSWORD_FLAGS, PRINT_AND_EXIT, TABLE, Effect, Kind, suggestion
 from .flag_values import parser_flag, read_value
+from .goflags.go_format import quoted
 from .goflags.parser import Dialect, FlagError, UndefinedFlag, Value, by_name, parse_flags
 from .resolve import resolve
 
@@ -55,7 +57,8 @@ def parse(
         UsageError: The command line is malformed.
         FlagError: A value, a file or a combination of flags is invalid.
     """
-    given = _read_arguments(arguments)
+    warnings: list[str] = []
+    given = _read_arguments(arguments, warnings)
     if given.get("help") or given.get("h"):
         return Startup("help")
     if given.get("help-flags"):
@@ -63,7 +66,6 @@ def parse(
     if given.get("version"):
         reported = str(given.get("reported-version", MemberConfig().reported_version))
         return Startup("version", MemberConfig(reported_version=reported))
-    warnings: list[str] = []
     given, config_file = _merge(given, environment, warnings)
     is_proxy = given.get("proxy", "off") != "off"
     try:
@@ -95,9 +97,29 @@ def _merge(
         return {**flags, **_read_environment(flags, environment, warnings)}, ""
     from .config_file import read_config_file  # most members never need the YAML parser
 
+    settings = read_config_file(path, warnings)
+    if ignored := _overridden(flags, environment, {**settings, "config-file": path}):
+        warnings.append(
+            f"flags and variables are ignored, because {path} has all settings: {', '.join(ignored)}"
+        )
+    if settings.get("peers"):  # it implies the advertised URLs
+        return settings, path
     # Unlike the command line, a file may set listen-client-urls without advertise-client-urls. The empty
     # value counts as given, and selects the default.
-    return {"advertise-client-urls": (), **read_config_file(path, warnings)}, path
+    return {"advertise-client-urls": (), **settings}, path
+
+
+def _overridden(
+    flags: Mapping[str, Value], environment: Mapping[str, str], settings: Mapping[str, Value]
+) -> list[str]:
+    """Return the flags and variables that a configuration file with these ``settings`` does not repeat."""
+    names = [f"--{name}" for name, value in flags.items() if settings.get(name) != value]
+    for name in FLAGS:
+        text = environment.get(_variable(name))
+        is_repeated = name in settings and _parsed_text(settings[name]) == text
+        if text and not is_repeated and name not in PRINT_AND_EXIT:
+            names.append(_variable(name))
+    return names
 
 
 def settings_of(
@@ -112,12 +134,12 @@ def settings_of(
     Raises:
         FlagError: The settings are invalid.
     """
-    given, path = _merge(_read_arguments(arguments), environment, [])
+    given, path = _merge(_read_arguments(arguments, []), environment, [])
     variables = [name for name in map(_variable, FLAGS) if environment.get(name)]
-    return {name: _flag_text(value) for name, value in given.items()}, path, variables
+    return {name: _parsed_text(value) for name, value in given.items()}, path, variables
 
 
-def _flag_text(value: Value) -> str:
+def _parsed_text(value: Value) -> str:
     """Format a parsed value in command-line syntax."""
     if isinstance(value, bool):
         return str(value).lower()
@@ -136,7 +158,7 @@ def _startup(
         raise FlagError(_with_flag(str(problem), given)) from None
     machines = given.get("machine", ())
     assert isinstance(machines, tuple)
-    return Startup("", config, tuple(dict.fromkeys(warnings)), machines, frozenset(given))
+    return Startup("", config, tuple(dict.fromkeys(map(displayable, warnings))), machines, frozenset(given))
 
 
 #: Prefixes of etcd errors that mention a value but not its flag.
@@ -151,7 +173,7 @@ def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
     for name, value in given.items():
         items = value if isinstance(value, tuple) else (value,)
         for item in items:
-            if isinstance(item, str) and item and _mentions(problem, item):
+            if isinstance(item, str) and item and _mentions(problem, displayable(item)):
                 return f"{problem} (--{name}={item})"
     return problem
 
@@ -161,7 +183,7 @@ def _mentions(message: str, value: str) -> bool:
     return re.search(rf'["( ]{re.escape(value)}\b', message) is not None
 
 
-def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
+def _read_arguments(arguments: Sequence[str], warnings: list[str]) -> dict[str, Value]:
     """Return the flags that the arguments set. A member takes no positional arguments."""
     try:
         parsed = parse_flags(by_name(map(parser_flag, TABLE)), arguments, Dialect.STDFLAG)
@@ -170,8 +192,22 @@ def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
     except FlagError as problem:
         raise UsageError(str(problem)) from None
     if parsed.arguments:
-        raise FlagError(f"'{parsed.arguments[0]}' is not a valid flag")
+        raise FlagError(_describe_positional(parsed.arguments[0], arguments[: -len(parsed.arguments)]))
+    warnings += [f"--{name} is repeated, and only its last value is used" for name in parsed.replaced]
     return {"help": True} if parsed.help else parsed.given
+
+
+def _describe_positional(word: str, before: Sequence[str]) -> str:
+    """Return etcd's error for an argument that is no flag, with the likely cause."""
+    if any(name in argument for argument in before[-2:] for name in PASSWORD_FLAGS):
+        return "'***' is not a valid flag; put quotes around a password that has spaces"
+    previous = before[-1] if before else ""
+    flag = FLAGS.get(previous.lstrip("-")) if previous.startswith("-") else None
+    if flag is not None and flag.kind is Kind.BOOL:
+        return f"'{word}' is not a valid flag; write {previous}={word}"
+    if previous.endswith(","):
+        return f"'{word}' is not a valid flag; put quotes around a list that has spaces"
+    return f"'{word}' is not a valid flag"
 
 
 def _variable(name: str) -> str:
@@ -203,7 +239,7 @@ def _read_environment(
         try:
             values[flag.name] = read_value(flag, text)
         except ValueError as problem:
-            raise FlagError(f'invalid value "{text}" for {variable}: {problem}') from None
+            raise FlagError(f"invalid value {quoted(text)} for {variable}: {problem}") from None
     return values
 
 

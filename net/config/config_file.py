@@ -2,20 +2,21 @@
 
 Scalars are read as text and typed by their flag. This accepts every spelling that Go's YAML library does
 (``8e9``, ``0o17``, ``y``), where PyYAML's own typing differs. As in Go's JSON decoder, keys are
-case-insensitive. An empty value selects the default.
+case-insensitive, and the last of two equal keys wins. An empty value selects the default.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import yaml
 
 from .flag_table import FLAGS, PRINT_AND_EXIT, Flag, Kind, suggestion
-from .flag_values import read_value
-from .goflags.go_format import parse_int
+from .flag_values import BOOLEAN_WORDS, flag_text, read_value, scalar_text, shown_value
+from .goflags.go_format import parse_int, parse_uint
 from .goflags.parser import FlagError, Value
 
 _TLS_KEYS: Final = (
@@ -50,10 +51,15 @@ _NESTED: Final[Mapping[str, str]] = {
     "discovery-config.token": "discovery-token",
 }
 _SECTIONS: Final = frozenset(path.rpartition(".")[0] for path in _NESTED)
-_BOOLEANS: Final = {
-    **dict.fromkeys(("true", "yes", "y", "on"), True),
-    **dict.fromkeys(("false", "no", "n", "off"), False),
-}
+_SYNTAX_ADVICE: Final = 'use ordinary spaces, not tabs, and quote a value such as "*" or "[::1]:2380"'
+#: A shorter duration without a unit was probably meant in seconds or milliseconds.
+_NANOSECONDS_MIN: Final = 1_000_000  # Fixed: only decides what is logged.
+
+
+class _Mapping(dict[Any, Any]):
+    """A YAML mapping, with the keys that it has more than once."""
+
+    repeated: tuple[str, ...] = ()
 
 
 # Prefer libyaml: Go's scanner is a port of it, and both accept tabs between tokens.
@@ -66,91 +72,124 @@ class _TextLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignor
     }
 
 
+def _construct_mapping(loader: _TextLoader, node: yaml.MappingNode) -> _Mapping:
+    # Count first: the construction adds the keys of "<<", which a mapping may override.
+    counts = Counter(key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
+    mapping = _Mapping(loader.construct_mapping(node, deep=True))
+    mapping.repeated = tuple(key for key, count in counts.items() if count > 1 and key != "<<")
+    return mapping
+
+
+def _reject_tag(_loader: _TextLoader, node: yaml.Node) -> NoReturn:
+    """Reject a tag such as ``!ENV``. The message omits it, because it may be an unquoted password."""
+    raise yaml.MarkedYAMLError(None, None, 'found a tag; quote a value that starts with "!"', node.start_mark)
+
+
+_TextLoader.add_constructor("tag:yaml.org,2002:map", _construct_mapping)
+_TextLoader.add_constructor(None, _reject_tag)
+for _type in ("bool", "int", "float", "timestamp"):
+    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_type}", _TextLoader.construct_scalar)
+
+
 def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
-    """Return the settings of the file's first document, by flag name. Unknown keys add to ``warnings``.
+    """Return the settings of the file's first document, by flag name. What is ignored adds to ``warnings``.
 
     Raises:
         FlagError: The file is unreadable or malformed, or a value does not fit its flag.
     """
-    document = _load_first_document(path)
+    document = _load_first_document(path, warnings)
+    if not document:
+        warnings.append(f"{path} has no settings, so the member uses the defaults")
+    repeated: list[str] = []
     values: dict[str, Value] = {}
-    for key, value in _settings(document, ""):
-        flag_name = _NESTED.get(key, key)
-        flag = FLAGS.get(flag_name)
+    for key, value in _settings(document, "", repeated):
+        flag = FLAGS.get(_NESTED.get(key, key))
         if key in ("secret", "secret-file"):  # with only a warning, the member would run without TLS
             raise FlagError(f"{path} cannot set {key}: set the variable TERCET_SECRET or TERCET_SECRET_FILE")
-        if flag is None or flag.name in PRINT_AND_EXIT:
+        if flag is None or flag.name in (*PRINT_AND_EXIT, "config-file"):
             hint = "" if flag else suggestion(key)
             warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")
         elif value not in (None, "", []):  # an empty value selects the default
-            values[flag.name] = _convert(flag, value)
+            if flag.name in values:
+                repeated.append(key)
+            try:
+                values[flag.name] = _convert(flag, value, warnings)
+            except (TypeError, ValueError) as problem:
+                shown = shown_value(flag, value)
+                raise FlagError(f"invalid value {shown} for {key} in {path}: {problem}") from None
+    warnings += [f"{path} sets {key} more than once, and only one of them is used" for key in repeated]
     return values
 
 
-def _load_first_document(path: str) -> Any:
+def _load_first_document(path: str, warnings: list[str]) -> Any:
     """Parse a YAML file. Return None if it is empty. Raises ``FlagError`` with etcd's wording."""
     try:
         with open(path, "rb") as file:  # runs before a World exists
-            return next(yaml.load_all(file, _TextLoader), None)
+            documents = yaml.load_all(file, _TextLoader)
+            first = next(documents, None)
+            with suppress(yaml.YAMLError):  # etcd does not read the rest, so it may be malformed
+                if not any(documents):
+                    return first
     except OSError as problem:
         raise FlagError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
     except yaml.YAMLError as problem:
-        raise FlagError(f"error converting YAML to JSON: yaml: {' '.join(str(problem).split())}") from None
+        text = " ".join(str(problem).split())
+        raise FlagError(f"error converting YAML to JSON: yaml: {text}; {_SYNTAX_ADVICE}") from None
+    warnings.append(f'{path} has several documents: the settings after "---" or "..." are ignored')
+    return first
 
 
-def _settings(mapping: Any, section: str) -> Iterator[tuple[str, Any]]:
-    """Yield the dotted path and the value of each setting in a section ("": the whole file)."""
+def _settings(mapping: Any, section: str, repeated: list[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the dotted path and the value of each setting in a section ("": the whole file).
+
+    Of two settings for one flag, the one that etcd uses comes last. Repeated keys add to ``repeated``.
+    """
     if mapping is None:
         return
-    if not isinstance(mapping, dict):
+    if not isinstance(mapping, _Mapping):
         raise FlagError(
-            f"error unmarshaling JSON: need a mapping of names to values in {section or 'the file'}"
+            f"error unmarshaling JSON: need a mapping of names to values in {section or 'the file'}: "
+            'write each setting as "name: value"'
         )
-    for key, value in mapping.items():
-        path = f"{section}.{key}".lower().removeprefix(".")
-        if path in _SECTIONS:
-            yield from _settings(value, path)
+    prefix = f"{section}." if section else ""
+    repeated += [prefix + key for key in mapping.repeated]
+    paths = {key: f"{prefix}{key}".lower() for key in mapping}
+    # etcd sorts the keys, so "name" overrides "Name". It reads "key-file" only in a section.
+    for key in sorted(mapping, key=lambda key: (paths[key] in _SECTIONS, str(key))):
+        if paths[key] in _SECTIONS:
+            yield from _settings(mapping[key], paths[key], repeated)
         else:
-            yield path, value
+            yield paths[key], mapping[key]
 
 
-def _convert(flag: Flag, value: Any) -> Value:
-    """Convert a YAML value to the type of its flag. A duration without a unit is in nanoseconds."""
-    if isinstance(value, dict):
-        raise _mismatch(flag, "object", value)
+def _convert(flag: Flag, value: Any, warnings: list[str]) -> Value:
+    """Convert a YAML value to the type of its flag. Raises ``TypeError`` or ``ValueError``."""
+    if isinstance(value, _Mapping) and value.repeated:
+        raise ValueError(f"it has the name {value.repeated[0]} twice")
     if isinstance(value, list) and flag.kind is Kind.LIST:
-        return tuple(map(str, value))  # an item may contain commas
-    text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        return tuple(map(scalar_text, value))  # as in etcd, an item may contain commas
+    text = flag_text(flag, value)
     integer = _integer(text)
     if flag.kind is Kind.BOOL:
-        if text.lower() not in _BOOLEANS:
-            raise _mismatch(flag, "string" if integer is None else "number", value)
-        return _BOOLEANS[text.lower()]
-    if flag.kind is Kind.DURATION and integer is not None:
-        text = f"{integer}ns"
-    elif flag.kind in (Kind.UINT, Kind.INT):
-        if integer is None:
-            raise _mismatch(flag, "string", value)
+        text = str(BOOLEAN_WORDS.get(text.lower(), text))
+    elif flag.kind in (Kind.UINT, Kind.INT) and integer is not None:
         text = str(integer)
-    try:
-        return read_value(flag, text)
-    except ValueError as problem:
-        raise FlagError(f"unexpected error setting up {flag.name}: {problem}") from None
+    elif flag.kind is Kind.DURATION and integer is not None and flag.group != "Tercet":
+        if 0 < integer < _NANOSECONDS_MIN:
+            warnings.append(
+                f"{flag.name}: {text} means {integer} nanoseconds; write a unit, as in {integer}s"
+            )
+        text = f"{integer}ns"  # the only form that etcd reads
+    return read_value(flag, text)
 
 
 def _integer(text: str) -> int | None:
     """Parse an integer, or a float without a fraction: Helm writes large integers as ``8.589934592e+09``."""
     text = text.replace("_", "")
-    with suppress(ValueError):
-        return parse_int(text, 0)
+    for parse in (parse_int, parse_uint):
+        with suppress(ValueError):
+            return parse(text, 0)
     with suppress(ValueError):
         if (number := float(text)).is_integer():
             return int(number)
     return None
-
-
-def _mismatch(flag: Flag, json_type: str, value: Any) -> FlagError:
-    return FlagError(
-        f"error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {json_type} into Go"
-        f" struct field configYAML.{flag.name} of type {flag.kind.value} ({flag.name}: {value})"
-    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from ..common.user_input import split_list
 from .goflags.go_format import parse_bool
 
 
@@ -39,7 +40,7 @@ def parse_gates(text: str) -> tuple[str, ...]:
         ValueError: A gate is unknown or its value is not a boolean.
     """
     items = []
-    for part in filter(None, map(str.strip, text.split(","))):
+    for part in split_list(text):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals:
             raise ValueError(f"missing bool value for {name}")

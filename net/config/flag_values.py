@@ -1,75 +1,118 @@
-"""Parse server flag values as etcd does, with Go's error messages."""
+"""Convert a member's settings. Every source gives the text of a flag, and ``read_value`` parses that text.
+
+Flags and variables are texts already. ``flag_text`` formats a keyword argument or a YAML value.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from functools import partial
-from urllib.parse import urlsplit
+from typing import Final
 
+from ..common.user_input import split_list
 from .feature_gates import parse_gates
-from .flag_table import Flag, Kind
+from .flag_table import PASSWORD_FLAGS, Flag, Kind
 from .goflags import parser
+from .goflags.go_format import duration_text
+from .urls import parse_urls
+
+#: YAML's words for booleans. They are not paths, and a flag takes only those that Go knows.
+BOOLEAN_WORDS: Final = {
+    **dict.fromkeys(("true", "yes", "y", "on"), True),
+    **dict.fromkeys(("false", "no", "n", "off"), False),
+}
+#: The kinds that Go's ``flag`` package has, and what to write instead of an invalid value.
+_ADVICE: Final = {
+    Kind.BOOL: "write true or false",
+    Kind.UINT: "write a whole number >= 0, without a unit",
+    Kind.INT: "write a whole number, without a unit",
+    Kind.DURATION: "write a duration with a unit, such as 5s or 500ms",
+}
+_LISTS: Final = (Kind.LIST, Kind.URLS, Kind.PAIRS, Kind.GATES)
 
 
-def _parse_urls(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated URL list, sorted and deduplicated as in etcd."""
-    if not text:
-        return ()
-    urls = {check_url(part.strip()) for part in text.split(",")}
-    return tuple(sorted(urls))
-
-
-def check_url(url: str) -> str:
-    """Return a listen or advertise URL with its scheme in lower case. Raises ``ValueError`` like etcd."""
-    try:
-        parts = urlsplit(url)
-    except ValueError as problem:
-        raise ValueError(f"parse {url!r}: {problem}") from None
-    if parts.scheme not in ("http", "https", "unix", "unixs"):
-        raise ValueError(f"URL scheme must be http, https, unix, or unixs: {url}")
-    _, _, after_scheme = url.partition(":")
-    url = f"{parts.scheme}:{after_scheme}"  # ``urlsplit`` has converted the scheme to lower case
-    if parts.scheme in ("unix", "unixs"):
-        return url
-    host, colon, port = parts.netloc.rpartition(":")
-    is_ipv6_without_brackets = ":" in host and not host.startswith("[")
-    if not colon or not port.isdigit() or is_ipv6_without_brackets:
-        raise ValueError(f'URL address does not have the form "host:port": {url}')
-    if int(port) > 65535:
-        raise ValueError(f"URL port must be at most 65535: {url}")
-    if parts.path:
-        raise ValueError(f"URL must not contain a path: {url}")
-    return url
-
-
-def _parse_choice(choices: tuple[str, ...], text: str) -> str:
-    if text not in choices:
-        raise ValueError("invalid value")
+def read_value(flag: Flag, text: str) -> parser.Value:
+    """Parse one flag value. Raises ``ValueError`` with etcd's message, followed by the expected form."""
+    if flag.kind in _ADVICE:
+        try:
+            return parser.stdflag_value(parser.Flag(flag.name, flag.kind.value, "", ""), text)
+        except ValueError as problem:
+            raise ValueError(f"{problem}; {_ADVICE[flag.kind]}") from None
+    if flag.kind is Kind.URLS:
+        return parse_urls(text)
+    if flag.kind is Kind.GATES:
+        return parse_gates(text)
+    if flag.kind in _LISTS:
+        return split_list(text)
+    if flag.kind is Kind.CHOICE and text not in flag.choices:
+        raise ValueError(f"invalid value; write {' or '.join(flag.choices)}")
+    if flag.kind is Kind.PATH and text.lower() in (*BOOLEAN_WORDS, "0", "1"):
+        raise ValueError(f"this is no switch; write a path such as ./{text}, or omit the setting")
     return text
-
-
-def _parse_list(text: str) -> tuple[str, ...]:
-    return tuple(text.split(",")) if text else ()
 
 
 def parser_flag(flag: Flag) -> parser.Flag:
     """Return a flag's definition for the parser. ``--machine`` and ``--feature-gates`` may be repeated."""
-    if flag.kind in (Kind.BOOL, Kind.UINT, Kind.INT, Kind.DURATION):
-        return parser.Flag(flag.name, flag.kind.value, flag.default, flag.help)
-    if flag.kind is Kind.OBSOLETE:
-        # Like a boolean flag, it does not consume the next argument, but it accepts any value after "=".
-        return parser.Flag(flag.name, "bool", flag.default, flag.help, parse=str)
-    parsers: dict[Kind, Callable[[str], parser.Value]] = {
-        Kind.URLS: _parse_urls,
-        Kind.CHOICE: partial(_parse_choice, flag.choices),
-        Kind.LIST: _parse_list,
-        Kind.GATES: parse_gates,
-    }
-    is_repeatable = flag.name == "machine" or flag.kind is Kind.GATES
-    kind = "strings" if is_repeatable else "string"
-    return parser.Flag(flag.name, kind, flag.default, flag.help, parse=parsers.get(flag.kind))
+    if flag.kind in (Kind.BOOL, Kind.OBSOLETE):  # these take a value only after "="
+        kind = "bool"
+    elif flag.name == "machine" or flag.kind is Kind.GATES:
+        kind = "strings"
+    else:
+        kind = "string"
+    return parser.Flag(flag.name, kind, flag.default, flag.help, parse=partial(read_value, flag))
 
 
-def read_value(flag: Flag, text: str) -> parser.Value:
-    """Parse one flag value. Raises ``ValueError`` with etcd's message."""
-    return parser.stdflag_value(parser_flag(flag), text)
+def flag_text(flag: Flag, value: object) -> str:
+    """Format a Python or YAML value as on the command line. Raises ``TypeError`` if it has no such form."""
+    if flag.kind in _LISTS:
+        return ",".join(_item_texts(flag, value))
+    if isinstance(value, bool) and flag.kind not in (Kind.BOOL, Kind.OBSOLETE):
+        raise TypeError("this is no switch")
+    return scalar_text(value)
+
+
+def shown_value(flag: Flag, value: object) -> str:
+    """Format a rejected Python or YAML value for a message, unless it may have a password."""
+    return "***" if flag.name in PASSWORD_FLAGS else repr(value)
+
+
+def _item_texts(flag: Flag, value: object) -> list[str]:
+    if isinstance(value, Mapping):
+        if flag.kind not in (Kind.PAIRS, Kind.GATES):
+            raise TypeError("need a list, not a mapping")
+        return [f"{_single_item(name)}={_single_item(item)}" for name, item in value.items()]
+    if isinstance(value, bool):
+        raise TypeError("this is no switch")
+    if not _is_collection(value):
+        return [scalar_text(value)]
+    assert isinstance(value, Iterable)
+    if flag.kind is Kind.LIST:
+        return [_single_item(item) for item in value]
+    return [text for item in value for text in _item_texts(flag, item)]
+
+
+def _single_item(value: object) -> str:
+    text = scalar_text(value)
+    if "," in text:  # the common name "Acme, Inc" must not admit "Acme" and "Inc"
+        raise TypeError(f"the item {text!r} cannot contain a comma")
+    if not text:  # [""] must not become the empty list, which often allows everything
+        raise TypeError("an item cannot be empty")
+    return text
+
+
+def _is_collection(value: object) -> bool:
+    return isinstance(value, Iterable) and not isinstance(value, str | bytes)
+
+
+def scalar_text(value: object) -> str:
+    """Format a single value. Raises ``TypeError`` for None, bytes or a collection."""
+    if value is None or isinstance(value, bytes) or _is_collection(value):
+        raise TypeError("need a text or a number. In YAML, put quotes around brackets and braces")
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float) and value.is_integer():  # such as 8e9
+        return str(int(value))
+    if isinstance(value, timedelta):
+        return duration_text(value.total_seconds())
+    return str(value.__fspath__() if hasattr(value, "__fspath__") else value)

@@ -5,14 +5,14 @@ This module does no disk or network I/O, so an invalid command line fails immedi
 
 from __future__ import annotations
 
-import ipaddress
 import math
 from collections.abc import Container, Mapping
 from dataclasses import fields, replace
 from typing import Any, Final
-from urllib.parse import urlsplit
 
+from tercet.net.common.address import read_url
 from tercet.net.common.compatibility import behavior_of
+from tercet.net.common.user_input import displayable
 from tercet.net.config.member_config import MemberConfig, ProxyMode
 from tercet.net.telemetry.log import LEVELS
 from tercet.net.telemetry.log_rotation import Rotation, read_rotation
@@ -21,12 +21,14 @@ from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings, check_sett
 
 from .feature_gates import gate_flags, gate_states
 from .flag_table import FLAGS, TABLE, Effect, Kind
-from .flag_values import check_url, read_value
-from .goflags.go_format import parse_duration
+from .flag_values import read_value
+from .goflags.go_format import duration_text, parse_duration
 from .goflags.parser import FlagError, Value
 from .peers import expand_peers
 from .secret import reject_certificates, with_secret
+from .suspicious import suspicious_values
 from .tls_dir import check_encrypted, expand_tls_dir
+from .urls import parse_cluster
 
 ELECTION_MS_MAX: Final = 50_000  # Fixed: the range of a flag.
 #: A request must fit into one peer frame (``core.wire.peer.FRAME_BYTES_MAX``).
@@ -47,7 +49,7 @@ _TIMES: Final = frozenset(
 _DEFAULT_IF_EMPTY: Final = frozenset({
     "auth-token-ttl", "auto-compaction-mode", "auto-compaction-retention", "compaction-batch-limit",
     "compaction-sleep-interval", "downgrade-check-time", "log-format", "log-level", "log-outputs",
-    "machine-call-timeout", "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
+    "self-signed-cert-validity", "snapshot-catchup-entries", "snapshot-count",
     "warning-unary-request-duration", "watch-progress-notify-interval",
 })  # fmt: skip
 #: The flags of the ports that use the client's TLS settings.
@@ -90,9 +92,9 @@ class _Values:
     def advertise(self, host: str) -> None:
         """Advertise ``host`` instead of the default ``localhost`` when listening on 0.0.0.0, as etcd does."""
         for listen, advertise in _ADVERTISED_BY.items():
-            url = urlsplit(self.texts(listen)[0])
+            url = read_url(self.texts(listen)[0])
             default = read_value(FLAGS[advertise], FLAGS[advertise].default)
-            if url.hostname == "0.0.0.0" and self._values[advertise] == default:
+            if url.host == "0.0.0.0" and self._values[advertise] == default:
                 self._values[advertise] = (f"http://{host}:{url.port}",)
 
     def plain(self, name: str) -> Any:
@@ -143,7 +145,7 @@ def resolve(
     values = _Values(given)
     if default_host and not peers:
         values.advertise(default_host)
-    _check_effects(given, warnings)
+    _check_effects(given, values, warnings)
     _check_deprecated(values, warnings)
     _check_log(values)
     _check_addresses(values)
@@ -159,6 +161,7 @@ def resolve(
     peer_tls = _peer_tls(values)
     _check_tls(values, client_tls, peer_tls, warnings, has_secret=secret is not None)
     config = replace(_configure(values, client_tls, peer_tls, warnings), peers=peers)
+    warnings += suspicious_values(given, config)
     if peers:
         config = with_compaction_by_size(config, given)
     if "reject-cross-origin" in given:
@@ -172,8 +175,11 @@ def resolve(
     return config if secret is None else with_secret(config, secret)
 
 
-def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
-    """Warn about each unsupported flag that is set to another value than its default."""
+def _check_effects(given: Mapping[str, Value], values: _Values, warnings: list[str]) -> None:
+    """Warn about each flag that an alias overrides, and each unsupported one that is not at its default."""
+    for name, value in given.items():
+        if values.given[name.removeprefix("experimental-")] != value:
+            warnings.append(f"--{name} is ignored, because its newer flag or its feature gate is also set")
     for flag in TABLE:
         changed = flag.name in given and given[flag.name] != read_value(flag, flag.default)
         if changed and flag.effect is Effect.WARNED:
@@ -240,32 +246,21 @@ def _check_addresses(values: _Values) -> None:
     """Raise ``FlagError`` if a listen URL needs a DNS lookup, or an advertised URL has no host."""
     for name in _LISTEN:
         for url in values.texts(name):
-            parts = urlsplit(url)
-            host = parts.netloc.rpartition(":")[0].strip("[]")
-            needs_lookup = host not in ("", "localhost") and not _is_address(host)
-            if parts.scheme in ("http", "https") and needs_lookup:
+            address = read_url(url)
+            if address.host not in ("", "localhost") and address.ip is None:
                 raise FlagError(f"expected IP in URL for binding ({url})")
     for name in _ADVERTISED_BY.values():
         for url in values.texts(name):
-            parts = urlsplit(url)
-            host, _, _port = parts.netloc.rpartition(":")
-            if parts.scheme in ("http", "https") and not host:
+            address = read_url(url)
+            if not address.host and not address.path:
                 raise FlagError(f"unexpected empty host ({url})")
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _check_discovery(values: _Values) -> None:
     if bool(values.text("discovery-token")) != bool(values.texts("discovery-endpoints")):
         raise FlagError("--discovery-token and --discovery-endpoints need each other")
     methods = ("initial-cluster", "discovery", "discovery-srv", "discovery-token")
-    if sum(bool(values.text(name)) for name in methods) > 1:
+    if sum(values.flag(name) for name in methods) > 1:
         raise FlagError(
             'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery" or'
             ' "discovery-srv"'
@@ -306,6 +301,8 @@ def _check_features(values: _Values) -> None:
         raise FlagError(f"--reported-version: {problem}") from None
     if (learners := values.number("max-learners")) < 0:
         raise FlagError(f"--max-learners must be >=0, got {learners}")
+    if (limit := values.seconds("machine-call-timeout")) <= 0:
+        raise FlagError(f"--machine-call-timeout must be >0, got {duration_text(limit)}")
     if values.text("enable-v2v3") and values.flag("enable-v2"):  # clients would see other keys than with etcd
         raise FlagError("--enable-v2v3 is not supported by this version of Tercet")
     interval = values.seconds("compact-hash-check-time")
@@ -414,22 +411,19 @@ def _is_secure(url: str) -> bool:
 # Other settings.
 
 
-def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], str]:
+def _initial_cluster(items: tuple[str, ...], name: str) -> tuple[dict[str, tuple[str, ...]], str]:
     """Parse ``n1=url,n2=url`` (names may repeat) and return the members and an error message or "".
 
     The error is not raised because it only matters if the member has no WAL, which is not known yet.
     """
-    members: dict[str, list[str]] = {}
-    for part in filter(None, map(str.strip, text.split(","))):
-        member, _, url = part.partition("=")
-        try:
-            members.setdefault(member, []).append(check_url(url.strip()))
-        except ValueError as problem:
-            return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
-    cluster = {member: tuple(sorted(urls)) for member, urls in members.items()}
-    if name not in members:
-        return cluster, f'couldn\'t find local name "{name}" in the initial cluster configuration'
-    all_urls = [url for urls in members.values() for url in urls]
+    text = ",".join(items)
+    try:
+        cluster = parse_cluster(items)
+    except ValueError as problem:
+        return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
+    if name not in cluster:
+        return cluster, f'couldn\'t find local name "{name}" in the initial cluster configuration ({text})'
+    all_urls = [url for urls in cluster.values() for url in urls]
     if len(set(all_urls)) != len(all_urls):
         return cluster, f"initial cluster {text} has duplicate url"
     return cluster, ""
@@ -447,7 +441,7 @@ def _retention(text: str, mode: str) -> float:
     A bare number means hours or revisions. As in etcd, a duration in revision mode counts one revision per
     nanosecond.
     """
-    if text.lstrip("+").isdecimal():
+    if text.removeprefix("+").isdecimal():
         return float(int(text)) if mode == "revision" else int(text) * _HOUR
     try:
         seconds = parse_duration(text)
@@ -473,13 +467,10 @@ def _discovery_login(values: _Values) -> tuple[str, str] | None:
 def _local_address(peer_urls: tuple[str, ...], warnings: list[str]) -> str:
     """Return the first advertised IP address that is neither loopback nor a wildcard, or ""."""
     for url in peer_urls:
-        host = urlsplit(url).hostname or ""
-        if not _is_address(host):
-            continue
-        address = ipaddress.ip_address(host)
-        has_zone = "%" in host  # such as fe80::1%eth0, which is valid on only one link
-        if not (address.is_loopback or address.is_unspecified or has_zone):
-            return str(address)
+        address = read_url(url)
+        has_zone = "%" in address.host  # such as fe80::1%eth0, which is valid on only one link
+        if address.ip and not (address.ip.is_loopback or address.ip.is_unspecified or has_zone):
+            return str(address.ip)
     warnings.append(
         "SetMemberLocalAddr has no effect: --initial-advertise-peer-urls has no routable IP address"
     )
@@ -526,7 +517,7 @@ def _configure(
     domain = values.text("discovery-srv")
     peer_urls = values.texts("initial-advertise-peer-urls")
     discovery_token = values.text("discovery") or values.text("discovery-token")
-    initial_cluster = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in peer_urls)
+    initial_cluster = values.texts("initial-cluster") or tuple(f"{name}={url}" for url in peer_urls)
     # With DNS discovery, the members are looked up later.
     members, problem = ({}, "") if domain else _initial_cluster(initial_cluster, name)
     compaction_mode = values.text("auto-compaction-mode")
@@ -537,7 +528,7 @@ def _configure(
         plain,
         data_dir=values.text("data-dir") or f"{name}.etcd",
         initial_cluster=members,
-        initial_cluster_problem=problem,
+        initial_cluster_problem=displayable(problem),
         # As in etcd, a discovery URL or token replaces the cluster token.
         initial_cluster_token=discovery_token or values.text("initial-cluster-token"),
         proxy=_proxy_mode(values),
@@ -549,7 +540,6 @@ def _configure(
         corrupt_check_time=plain.corrupt_check_time if "corrupt-check-time" in values.given else None,
         feature_gates=gate_states(values.texts("feature-gates"), values.flag),
         local_address=_local_address(peer_urls, warnings) if values.flag("set-member-localaddr") else "",
-        cors=tuple(origin.strip() for origin in plain.cors),
         auto_compaction_retention=_retention(values.text("auto-compaction-retention"), compaction_mode),
         client_tls=client_tls,
         peer_tls=peer_tls,

@@ -13,7 +13,7 @@ import sys
 import click
 import trio
 
-from ..common.address import Address, read_url
+from ..common.address import Address, read_endpoint
 from ..common.portable import raise_open_files_limit
 from ..connections.connection_limits import divide_descriptors
 from ..connections.dial import Dialer, listen
@@ -52,8 +52,8 @@ def gateway(
     As in etcd, flags may come before or after "start".
     """
     try:
-        listen_address = read_url(listen_addr)
-        given_members = [read_url(endpoint) for endpoint in endpoints]
+        listen_address = read_endpoint(listen_addr)
+        given_members = [read_endpoint(endpoint) for endpoint in endpoints]
     except ValueError as problem:
         raise click.ClickException(str(problem)) from None
     raise_open_files_limit()

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from ..common.user_input import split_list
 from ..config.goflags.go_format import parse_bool, parse_duration, parse_int
 
 
@@ -51,13 +52,20 @@ number = partial(_parsed, lambda value: parse_int(value, 0), "INTEGER")
 duration = partial(_parsed, parse_duration, "DURATION")  # the value is in seconds
 
 
+def list_callback(
+    _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Return the items of a click option that may be both repeated and comma-separated."""
+    try:
+        return split_list(*texts)
+    except ValueError as problem:
+        raise click.BadParameter(str(problem)) from None
+
+
 def texts(name: str, default: str, help_text: str) -> click.Option:
     """Define a comma-separated list that may be repeated. Its value is a tuple."""
 
-    def split(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(item.strip() for value in values for item in value.split(",") if item.strip())
-
-    return _option(name, (default,) if default else (), help_text, multiple=True, callback=split)
+    return _option(name, (default,) if default else (), help_text, multiple=True, callback=list_callback)
 
 
 def flag(name: str, help_text: str) -> click.Option:

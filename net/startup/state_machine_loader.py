@@ -12,6 +12,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import TypeGuard
 
+from tercet.net.common.user_files import read_source
+from tercet.net.common.user_input import displayable
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.classes.definition import Definition, definition_of
 
@@ -21,15 +23,16 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
     definitions: dict[str, Definition] = {}
     for spec in specs:
         source, _, name = spec.rpartition(":")
+        flag = displayable(f"--machine {spec}")
         if not source or not name.isidentifier():
-            raise ValueError(f"--machine {spec}: expected FILE.py:CLASS or package.module:CLASS")
+            raise ValueError(f"{flag}: expected FILE.py:CLASS or package.module:CLASS")
         try:
             definition = definition_of(_class_in(_import_source(source), name))
         except (Exception, SystemExit) as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
-            raise ValueError(f"--machine {spec}: {text}") from problem
+            raise ValueError(f"{flag}: {text}") from problem
         if definition.name in definitions:
-            raise ValueError(f"--machine {spec}: duplicate state machine name {definition.name}")
+            raise ValueError(f"{flag}: duplicate state machine name {definition.name}")
         definitions[definition.name] = definition
     return tuple(definitions.values())
 
@@ -51,7 +54,7 @@ def import_file(source: str) -> ModuleType:
 
     A module with relative imports is imported as a part of its package, whose directory is added instead.
     """
-    tree = ast.parse(Path(source).read_bytes(), source)
+    tree = ast.parse(read_source(source), source)
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
     levels = max((node.level for node in imports), default=0)  # the most leading dots of an import
     if levels:

@@ -21,6 +21,7 @@ from click.core import ParameterSource
 
 from tercet.net.common import portable
 from tercet.net.common.command_hints import command
+from tercet.net.proxies.options import list_callback
 from tercet.net.real.bind_errors import port_owner
 from tercet.net.real.world import real_world
 from tercet.net.startup.state_machine_loader import find_machines
@@ -182,7 +183,7 @@ def _check_machines(specs: Sequence[str]) -> None:
               help="Client port of the first member.")  # fmt: skip
 @click.option("--port-step", default=10_000, show_default=True, type=click.IntRange(2, 10_000),
               help="Port offset: member N (from 2) listens on --port + N * step.")  # fmt: skip
-@click.option("--machine", multiple=True, metavar="FILE.py:CLASS",
+@click.option("--machine", multiple=True, callback=list_callback, metavar="FILE.py:CLASS",
               help="Load a user state machine on all members; may be repeated.")  # fmt: skip
 @click.option("--allow-origin", multiple=True, metavar="URL",
               help="Let web pages from this origin read and write all data; may be repeated.")  # fmt: skip

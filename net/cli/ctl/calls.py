@@ -10,7 +10,7 @@ from tercet.core.rpc_errors import NO_LEADER, TIMEOUT, UNHEALTHY, RpcError
 from tercet.net.client.rpc.errors import ClusterMismatch, ConnectionLost, RequestTimedOut, Unreachable
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.retry import timeout_advice
-from tercet.net.common.address import read_url
+from tercet.net.common.address import check_host_and_port, read_url
 from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
 from .errors import BAD_CONNECTION, Failure
@@ -84,9 +84,8 @@ def dialable(endpoints: Sequence[str]) -> list[str]:
 
 
 def _dialable(url: str) -> str:
-    url = url.strip()
     try:
-        read_url(url)
+        check_host_and_port(read_url(url))
     except ValueError:
         return NOWHERE
     return url

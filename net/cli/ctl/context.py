@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ...common.secret_variables import has_secret
+from ...common.user_input import displayable
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
@@ -222,15 +224,17 @@ class Context:
                 )
                 raise Failure(ERROR, "")
             if flag is not None and text:
-                self._set_from_variable(flag, text)
+                self._set_from_variable(flag, variable, text)
             elif self._is_unrecognized(variable, text):
                 log("warn", "unrecognized environment variable", **{"environment-variable": variable})
 
-    def _set_from_variable(self, flag: Flag, text: str) -> None:
+    def _set_from_variable(self, flag: Flag, variable: str, text: str) -> None:
         self.chosen.add(flag.name)
         try:
             self._values[flag.name] = flag_value(flag, text)
-        except ValueError:  # as in Go, an invalid value is not an error
+        except ValueError as error:  # as in etcdctl, the command still runs
+            fields = {"environment-variable": variable, "error": displayable(str(error))}
+            log("warn", "ignored an environment variable with an invalid value", **fields)
             self._values[flag.name] = False if flag.kind == "bool" else flag.default
 
     def _is_unrecognized(self, variable: str, text: str) -> bool:
@@ -251,7 +255,7 @@ class Context:
             )
             if discovered:
                 return discovered
-        return tuple(url.strip() for url in self.texts("endpoints"))
+        return tuple(map(_without_user_info, self.texts("endpoints")))
 
     def _tls(self, *, flag_prefix: str, logs_in: bool, server_name: str = "") -> ClientTls | None:
         """Return validated TLS settings, or None for plaintext. ``flag_prefix`` is "" or "dest-"."""
@@ -301,6 +305,14 @@ class Context:
 
             secret = prompt_password(prompt)
         return (name, secret) if name and secret else None
+
+
+def _without_user_info(endpoint: str) -> str:
+    """Remove ``name:password@``, which etcdctl ignores too, so that no output shows it."""
+    bare = re.sub(r"^(https?://|(?!unix)).*@", r"\1", endpoint)
+    if bare != endpoint:
+        log("warn", "ignored the user and the password in an endpoint; pass --user", endpoint=bare)
+    return bare
 
 
 def _first_leaf(group: BaseExceptionGroup[Any]) -> Any:

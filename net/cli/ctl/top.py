@@ -38,8 +38,9 @@ from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import timeout_advice, wants_token
-from tercet.net.common.address import read_url
+from tercet.net.common.address import read_endpoint, read_url
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess, describe_alarm
+from tercet.net.common.user_input import split_list
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.tls.settings import ClientTls
 
@@ -438,13 +439,19 @@ def top(
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     try:
         logs_in = bool(user or password)
-        tls = ClientTls(cacert, cert, key) if cacert or cert else secret_tls(os.environ, logs_in=logs_in)
+        tls = (
+            ClientTls(cacert, cert, key) if cacert or cert or key else secret_tls(os.environ, logs_in=logs_in)
+        )
+        urls = split_list(*endpoints) or ("",)
+        for url in filter(None, urls):
+            read_endpoint(url)
     except Failure as failure:
         raise click.ClickException(failure.text) from None
+    except ValueError as problem:
+        raise click.ClickException(str(problem)) from None
     console = Console()
     once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
     timeout = max(interval, ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS)
-    urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
     fallbacks: tuple[str, ...] = ()
     if not endpoints:
         urls = DEFAULT_ENDPOINTS

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
+from tercet.net.common.user_input import split_list
+
 from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Flag, Parsed, Value
 from ..ctl.context import discover_endpoints
@@ -147,7 +149,10 @@ class Context:
             or self._flag_or_variable("endpoint")
             or self._flag_or_variable("peers")
         )
-        return (given or DEFAULT_ENDPOINTS).split(",")
+        try:
+            return list(split_list(given or DEFAULT_ENDPOINTS))
+        except ValueError as problem:
+            raise plain(str(problem)) from None
 
     def _tls(self) -> ClientTls | None:
         """Return the validated TLS settings, or None without a file or a secret. Raises ``Failure``."""

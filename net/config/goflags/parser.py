@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
+from ...common.user_input import displayable, split_list
 from .go_format import OutOfRange, parse_bool, parse_duration, parse_int, parse_uint, quoted
 
 Value: TypeAlias = bool | str | int | float | tuple[str, ...]
@@ -31,6 +32,9 @@ class Dialect(Enum):
 
 class FlagError(ValueError):
     """A flag is unknown or has an invalid value, or a combination of flags is invalid."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(displayable(message))
 
 
 class UndefinedFlag(FlagError):
@@ -80,15 +84,17 @@ class Parsed:
     """A parsed command line: the explicitly set flags and the positional arguments.
 
     ``dash`` is the position of ``--`` among the arguments, or -1. ``help`` is true if help was requested.
+    ``replaced`` has the name of each flag whose value a repetition has changed.
     """
 
-    __slots__ = ("arguments", "dash", "given", "help")
+    __slots__ = ("arguments", "dash", "given", "help", "replaced")
 
     def __init__(self, given: dict[str, Value], arguments: list[str]) -> None:
         self.given = given
         self.arguments = arguments
         self.dash = -1
         self.help = False
+        self.replaced: list[str] = []
 
 
 def flag_value(flag: Flag, argument: str) -> Value:
@@ -104,7 +110,7 @@ def flag_value(flag: Flag, argument: str) -> Value:
     if flag.kind == "duration":
         return parse_duration(argument)
     if flag.kind == "strings":
-        return tuple(argument.split(",")) if argument else ()
+        return split_list(argument)
     return argument
 
 
@@ -241,4 +247,6 @@ def _store(flag: Flag, value: Value, parsed: Parsed) -> None:
     before = parsed.given.get(flag.name)
     if flag.kind == "strings" and isinstance(before, tuple) and isinstance(value, tuple):
         value = before + value
+    elif before is not None and before != value:
+        parsed.replaced.append(flag.name)
     parsed.given[flag.name] = value

@@ -14,6 +14,7 @@ from ...membership.recovery_hints import explain
 from ...real.world import default_host, real_world
 from ...tls.settings import TlsError
 from ...world import World
+from ..options import list_callback
 from .instance import PREFIX
 from .server import DnsConfig, run_dns
 
@@ -24,6 +25,7 @@ from .server import DnsConfig, run_dns
     default=["127.0.0.1:2379"],
     multiple=True,
     envvar="ETCDCTL_ENDPOINTS",
+    callback=list_callback,
     show_envvar=True,
     help="Comma-separated members of the local cluster: Tercet or etcd.",
 )
@@ -32,6 +34,7 @@ from .server import DnsConfig, run_dns
     default=["127.0.0.1:8600"],
     multiple=True,
     metavar="HOST:PORT",
+    callback=list_callback,
     help="Address for DNS over UDP and TCP; may be repeated.",
 )
 @click.option(
@@ -39,6 +42,7 @@ from .server import DnsConfig, run_dns
     default=["127.0.0.1:8601"],
     multiple=True,
     metavar="HOST:PORT",
+    callback=list_callback,
     help="Address for /sd/prometheus, /metrics and /health; may be repeated. Empty: no HTTP.",
 )
 @click.option("--domain", default="tercet", help="Domain to serve; 'consul' keeps Consul's names.")
@@ -55,6 +59,7 @@ from .server import DnsConfig, run_dns
     "--failover",
     multiple=True,
     metavar="NAME,...",
+    callback=list_callback,
     help="Data centers to try, in order, for a service without local instances.",
 )
 @click.option(
@@ -95,13 +100,12 @@ def dns(
     Responses come from memory, and continue while the cluster has no quorum.
     """
     datacenters = _endpoints_by_datacenter(datacenter, endpoints, other)
-    given["listen"] = _split(given["listen"]) or ("",)  # ``DnsConfig`` rejects the empty address
-    given["http_listen"] = _split(given["http_listen"])
+    given["listen"] = given["listen"] or ("",)  # ``DnsConfig`` rejects the empty address
     given["default_host"] = default_host() or "127.0.0.1"
     credentials = {name: given.pop(name) for name in ("user", "password", "cacert", "cert", "key")}
     if not credentials["password"]:  # it may be part of --user
         credentials["user"], _, credentials["password"] = credentials["user"].partition(":")
-    order = tuple(name.strip().lower() for names in failover for name in names.split(","))
+    order = tuple(name.lower() for name in failover)
     world = real_world("dns")
     try:
         config = DnsConfig(datacenters=datacenters, failover=order, credentials=credentials, **given)
@@ -117,18 +121,13 @@ def _endpoints_by_datacenter(
     local_name: str, local_endpoints: tuple[str, ...], other_flags: tuple[str, ...]
 ) -> dict[str, str]:
     """Return the comma-separated endpoints of each data center by lowercase name, the local one first."""
-    datacenters = {local_name.lower(): ",".join(_split(local_endpoints))}
+    datacenters = {local_name.lower(): ",".join(local_endpoints)}
     for text in other_flags:
         name, _, members = text.partition("=")
         if not members or name.lower() in datacenters:
             raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
         datacenters[name.lower()] = members
     return datacenters
-
-
-def _split(values: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the items of a flag that may be both repeated and comma-separated."""
-    return tuple(filter(None, (item.strip() for value in values for item in value.split(","))))
 
 
 async def _serve(world: World, config: DnsConfig) -> None:

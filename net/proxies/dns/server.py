@@ -16,8 +16,10 @@ from typing import Any, Final
 
 import trio
 
+from tercet.net.common.user_input import split_list
+
 from ...client.connect import connect
-from ...common.address import read_url
+from ...common.address import read_endpoint, read_url
 from ...connections.connection_limits import ConnectionLimiter, divide_descriptors
 from ...server.http.connection import make_router_handler, only_http
 from ...world import Connection, DatagramSocket, Listener, World
@@ -55,8 +57,8 @@ class DnsConfig:
         for name, endpoints in self.datacenters.items():
             if check_label("data center", name) in KEYWORDS:
                 raise ValueError(f"{name!r} is part of the naming scheme and cannot name a data center")
-            for endpoint in endpoints.split(","):
-                read_url(endpoint.strip())
+            for endpoint in split_list(endpoints) or ("",):
+                read_endpoint(endpoint)
         remote_names = list(self.datacenters)[1:]
         for name in self.failover:
             if name not in remote_names:

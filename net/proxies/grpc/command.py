@@ -18,7 +18,7 @@ from tercet.net.common.portable import raise_open_files_limit
 from tercet.net.membership.recovery_hints import explain
 
 from ...client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
-from ...common.address import Address, read_url
+from ...common.address import Address, read_endpoint
 from ...common.exception_groups import only_leaf
 from ...config.member_config import MemberConfig
 from ...real.world import real_world
@@ -104,7 +104,9 @@ def grpc_proxy(action: str, **flags: Any) -> None:
 def _configure(flags: dict[str, Any]) -> ProxyConfig:
     """Build the configuration. Raises ``ValueError`` for an invalid address, certificate or cipher suite."""
     server_tls = _server_tls(flags)
-    listen_address = read_url(flags["listen_addr"])
+    listen_address = read_endpoint(flags["listen_addr"])
+    for endpoint in flags["endpoints"]:
+        read_endpoint(endpoint)
     _check_registration(flags)
     advertised_url = flags["advertise_client_url"]
     limits = _relay_limits(flags)

@@ -13,6 +13,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.tokens import SECRET_LENGTH, SimpleTokens, digest_of, split_token
 from tercet.core.auth.values import Identity
+from tercet.net.common.user_input import split_list
 
 from ...world import World
 
@@ -129,11 +130,11 @@ def open_tokens(world: World, auth: Callable[[], AuthStore], option: str, ttl: f
 
 def parse_options(text: str) -> tuple[str, dict[str, str]]:
     """Return the token type and options of a value such as ``jwt,ttl=5m``. Raises ``ValueError``."""
-    kind, *pairs = text.split(",")
+    kind, *pairs = split_list(text) or ("",)
     options: dict[str, str] = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or "=" in value or name in options:
-            raise ValueError("auth: invalid auth options")
+            raise ValueError(f"auth: invalid auth options: write {name!r} once, as NAME=VALUE")
         options[name] = value
     return kind, options

@@ -23,7 +23,7 @@ from tercet.core.members import MemberCommand, MemberView, added_member, added_m
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.common.safeguards import Safeguard
-from tercet.net.config.flag_values import check_url
+from tercet.net.config.urls import check_url
 from tercet.net.peers.transport import BACKOFF_MAX
 from tercet.net.replica.future import wait_applied
 

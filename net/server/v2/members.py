@@ -15,7 +15,7 @@ from tercet.core.members import MemberView
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.v2.responses import go_json
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.config.flag_values import check_url
+from tercet.net.config.urls import check_url
 from tercet.net.replica.replica import Replica
 
 from ...common.call import Methods

@@ -71,7 +71,7 @@ def test_boolean_flag_takes_value_only_after_equals_sign(words: list[str], wante
 def test_malformed_command_line_raises_etcd_usage_error(words: list[str], message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse(words, {})
-    assert str(caught.value) == message
+    assert str(caught.value).partition("; write")[0] == message
 
 
 @pytest.mark.parametrize(("words", "message"), [
@@ -220,7 +220,7 @@ def test_flag_and_its_variable_conflict() -> None:
 
 def test_invalid_variable_is_named_in_error() -> None:
     message = flag_error(environment={"ETCD_ELECTION_TIMEOUT": "abc"})
-    assert message == 'invalid value "abc" for ETCD_ELECTION_TIMEOUT: parse error'
+    assert message.startswith('invalid value "abc" for ETCD_ELECTION_TIMEOUT: parse error')
 
 
 def test_unknown_variable_warns_without_its_value() -> None:
@@ -248,9 +248,9 @@ def test_config_file_path_can_come_from_environment(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("text", "part"), [
     ("name: [n1\n", "error converting YAML to JSON: yaml:"),
-    ("election-timeout: abc\n", "cannot unmarshal string into Go struct field configYAML.election-timeout"),
-    ("pre-vote: 3\n", "cannot unmarshal number into Go struct field configYAML.pre-vote"),
-    ("listen-client-urls: abc\n", "unexpected error setting up listen-client-urls: URL scheme must be"),
+    ("election-timeout: abc\n", "invalid value 'abc' for election-timeout in"),
+    ("pre-vote: 3\n", "write true or false"),
+    ("listen-client-urls: abc\n", "etcd.yml: URL scheme must be"),
     ("peer-transport-security:\n  cert-file: x.pem\n", "KeyFile and CertFile must both be present"),
     ("- a\n", "need a mapping"),
 ])  # fmt: skip
@@ -435,7 +435,8 @@ def test_arbitrary_arguments_raise_only_flag_error(words: list[str]) -> None:
 
 
 @pytest.mark.parametrize(("text", "problem"), [
-    ("a=http://x:1", 'couldn\'t find local name "default" in the initial cluster configuration'),
+    ("a=http://x:1", 'couldn\'t find local name "default" in the initial cluster configuration'
+     " (a=http://x:1)"),
     ("default", "error setting up initial cluster: URL scheme must be http, https, unix, or unixs: "
      " (--initial-cluster=default)"),
     ("default=http://localhost:2380,b=http://localhost:2380",

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.user_input import split_list
 from tercet.net.config.goflags.go_format import parse_uint
+from tercet.net.config.urls import check_url
 
 from ..blocking_client import call_once
 from ..context import Context
-from ..errors import BAD_ARGS, Failure
-from ..peer_urls import check_peer_urls
+from ..errors import BAD_ARGS, ERROR, Failure
 from .kv import is_serializable
 
 LIST: Final = "/etcdserverpb.Cluster/MemberList"
@@ -25,8 +26,13 @@ def _member(context: Context) -> int:
 
 
 def _urls(context: Context) -> list[str]:
+    """Return the valid ``--peer-urls`` in their order. Raises ``Failure``."""
     context.require(bool(context.text("peer-urls")), "member peer urls not provided")
-    return context.text("peer-urls").split(",")
+    context.settings()  # etcdctl reports errors of the connection settings first
+    try:
+        return [check_url(url) for url in split_list(context.text("peer-urls"))]
+    except ValueError as error:
+        raise Failure(ERROR, str(error)) from None
 
 
 def add(context: Context) -> None:
@@ -38,10 +44,9 @@ def add(context: Context) -> None:
         raise Failure(BAD_ARGS, "too many arguments" + meant)
     urls = _urls(context)
     settings = context.settings()
-    check_peer_urls(urls)
     request = rpc.MemberAddRequest(peerURLs=urls, isLearner=context.flag("learner"))
     response = call_once(settings, "/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
-    context.show("member_add", response, context.arguments[0], context.text("peer-urls"))
+    context.show("member_add", response, context.arguments[0], ",".join(urls))
 
 
 def remove(context: Context) -> None:
@@ -58,7 +63,6 @@ def update(context: Context) -> None:
     member = _member(context)
     urls = _urls(context)
     settings = context.settings()
-    check_peer_urls(urls)
     path = "/etcdserverpb.Cluster/MemberUpdate"
     request = rpc.MemberUpdateRequest(ID=member, peerURLs=urls)
     response = call_once(settings, path, request, rpc.MemberUpdateResponse)

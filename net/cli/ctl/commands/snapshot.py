@@ -15,13 +15,14 @@ from tercet.core.data_paths import DataPaths
 from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.net.common.safeguards import Safeguard
+from tercet.net.common.user_input import split_list
 from tercet.net.config.goflags.go_format import size_text
+from tercet.net.config.urls import check_url, parse_cluster
 
 from ..calls import DEADLINE, report_error
 from ..context import Context
 from ..errors import BAD_CONNECTION, ERROR, INTERRUPTED, Failure
 from ..output import log, write
-from ..peer_urls import check_peer_urls
 from ..settings import Settings
 
 if TYPE_CHECKING:
@@ -157,15 +158,6 @@ def _machines(source: Import) -> list[Summary]:
         raise Failure(ERROR, f"the state machines in the snapshot are damaged: {problem}") from None
 
 
-def _parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
-    """Parse ``--initial-cluster`` into peer URLs by member name."""
-    members: dict[str, list[str]] = {}
-    for part in filter(None, text.split(",")):
-        name, _, url = part.strip().partition("=")
-        members.setdefault(name, []).append(url.strip())
-    return {name: tuple(sorted(urls)) for name, urls in members.items()}
-
-
 def restore(context: Context) -> None:
     """Run ``snapshot restore``: create the data directory for one member of a new cluster."""
     context.require(len(context.arguments) == 1, "snapshot restore requires exactly one argument")
@@ -195,16 +187,18 @@ def _restore_options(context: Context) -> RestoreOptions:
     """Return the options that the flags select. Raise ``Failure`` for an invalid peer URL."""
     from tercet.net.startup.restore import RestoreOptions
 
-    urls = [url.strip() for url in context.text("initial-advertise-peer-urls").split(",")]
-    cluster = _parse_initial_cluster(context.text("initial-cluster"))
-    check_peer_urls([*urls, *(url for member_urls in cluster.values() for url in member_urls)])
+    try:
+        urls = sorted(map(check_url, split_list(context.text("initial-advertise-peer-urls")) or ("",)))
+        cluster = parse_cluster(split_list(context.text("initial-cluster")))
+    except ValueError as error:
+        raise Failure(ERROR, str(error)) from None
     return RestoreOptions(
         name=context.text("name"),
         data_dir=context.text("data-dir"),
         wal_dir=context.text("wal-dir"),
         initial_cluster=cluster,
         initial_cluster_token=context.text("initial-cluster-token"),
-        initial_advertise_peer_urls=tuple(sorted(urls)),
+        initial_advertise_peer_urls=tuple(urls),
         skip_hash_check=context.flag("skip-hash-check"),
         bump_revision=context.number("bump-revision"),
         mark_compacted=context.flag("mark-compacted"),

@@ -274,6 +274,19 @@ def test_invalid_boolean_variable_means_false() -> None:
     assert settings_of("get", "x", env={"ETCDCTL_COMMAND_TIMEOUT": "maybe"}).command_timeout == 5.0
 
 
+def test_invalid_variable_is_reported_with_its_value(capfd: pytest.CaptureFixture[str]) -> None:
+    settings_of("get", "x", env={"ETCDCTL_COMMAND_TIMEOUT": "30"})
+    record = json.loads(capfd.readouterr().err)
+    assert record["environment-variable"] == "ETCDCTL_COMMAND_TIMEOUT"
+    assert 'missing unit in duration "30"' in record["error"]
+
+
+@pytest.mark.parametrize("text", ["a:1, http://b:1,", '"a:1,http://b:1"', "u:p@a:1\nhttp://u:p@b:1\n"])
+def test_endpoints_are_a_list_without_credentials(text: str) -> None:
+    assert settings_of("get", "x", f"--endpoints={text}").endpoints == ("a:1", "http://b:1")
+    assert settings_of("get", "x", env={"ETCDCTL_ENDPOINTS": text}).endpoints == ("a:1", "http://b:1")
+
+
 def test_completion_offers_commands_and_flags(capfd: pytest.CaptureFixture[str]) -> None:
     _, out, _ = run(capfd, "__complete", "member", "")
     offered = [line.split("\t")[0] for line in out.splitlines()]

@@ -1,20 +1,19 @@
-"""Tests of peer URL validation."""
+"""Tests of the validation of listen, advertised and peer URLs."""
 
 from __future__ import annotations
 
 import pytest
 
-from tercet.net.cli.ctl.errors import ERROR, Failure
-from tercet.net.cli.ctl.peer_urls import check_peer_urls
+from tercet.net.config.urls import check_url
 
 
 @pytest.mark.parametrize(
     "url",
-    ["http://h:1", "HTTPS://h:1", " http://h:7 ", "unix://a:1", "http://[::1]:1", "http://:1", "http://h:",
-     "http://h:99999", "http://user@h:1", "http://h:1?q", "http://h:1#f", "http://schlüssel:1"],
+    ["http://h:1", "unix://a:1", "unix:///a", "http://[::1]:1", "http://[fe80::1%eth0]:1", "http://:1",
+     "http://user@h:1", "http://h:1?q", "http://h:1#f", "http://schlüssel:1"],
 )  # fmt: skip
-def test_urls_accepted_by_etcdctl_are_accepted(url: str) -> None:
-    check_peer_urls([url])
+def test_valid_url_is_unchanged(url: str) -> None:
+    assert check_url(url) == url
 
 
 @pytest.mark.parametrize(
@@ -31,12 +30,16 @@ def test_urls_accepted_by_etcdctl_are_accepted(url: str) -> None:
         ("http://h h:1", 'parse "http://h h:1": invalid character " " in host name'),
         ("http://h", 'URL address does not have the form "host:port": http://h'),
         ("http:h:1", 'URL address does not have the form "host:port": http:h:1'),
-        ("unix:///a", 'URL address does not have the form "host:port": unix:///a'),
+        ("http://h:", 'URL address does not have the form "host:port": http://h:'),
+        ("http://h:99999", "URL port must be at most 65535: http://h:99999"),
+        pytest.param("//a:" * 2000, "URL must have at most 4096 characters, but has 8000", id="long"),
+        ("unix://", 'URL does not have the form "unix://path": unix://'),
+        ("http://u:p@h:1", 'parse "http://u:***@h:1": URL must not contain a password'),
         ("http://a:b:1", 'URL address does not have the form "host:port": http://a:b:1'),
         ("http://h:1/", "URL must not contain a path: http://h:1/"),
     ],
 )
-def test_invalid_peer_url_is_rejected_with_etcdctl_message(url: str, problem: str) -> None:
-    with pytest.raises(Failure) as caught:
-        check_peer_urls(["http://fine:1", url])
-    assert (caught.value.status, caught.value.text) == (ERROR, problem)
+def test_invalid_url_is_rejected_with_etcd_message(url: str, problem: str) -> None:
+    with pytest.raises(ValueError) as caught:
+        check_url(url)
+    assert str(caught.value) == problem
