@@ -17,9 +17,10 @@ from typing import Any, Final
 from ..common.address import read_url
 from ..world import World
 from .context import ClientCredentials, ServerCredentials, read_file, read_files
+from .host_names import matches_host
 from .memory_files import MemoryFiles
+from .pem import certificates_in
 from .settings import ClientTls, HasDisk, TlsError, TlsSettings
-from .verify import matches_host
 
 _NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
 #: How long a client trusts the check of unchanged files.
@@ -62,7 +63,8 @@ def check_member(world: HasDisk, directory: str, name: str, urls: Sequence[str])
     files = _files(directory, name)
     with _remedy(world, directory, name, "--member", f"{name}={','.join(hosts)}"):
         certificate = _verify(world, files)
-        _, *issuers = x509.load_pem_x509_certificates(read_file(world, files.cert_file))
+        chain = certificates_in(read_file(world, files.cert_file), files.cert_file)
+        _, *issuers = x509.load_pem_x509_certificates(chain)
         trusted = {issuer.subject.rfc4514_string() for issuer in issuers}
         # With the root CA appended to this file, the peer port would trust the clients.
         if certificate["issuer"] != ((("commonName", MEMBER_ISSUER),),) or trusted != {f"CN={MEMBER_ISSUER}"}:

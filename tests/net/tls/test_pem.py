@@ -83,7 +83,7 @@ def test_every_reader_accepts_the_form(form: str) -> None:
     assert not issue("--client", "ann", "--client", "bob", "--browser")
 
 
-def test_combined_file_supplies_only_what_its_setting_asks_for() -> None:
+def test_combined_file_supplies_only_the_blocks_for_its_setting() -> None:
     Path("both").write_bytes(read("n1.key") + read("n1.crt"))
     load(ca_file="both", cert_file="both", key_file="both")
     assert "does not match" in error_of("key_file", read("ann.key"))
