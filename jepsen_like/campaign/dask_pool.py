@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tercet.net.common.optional_libraries import LibraryTooOld, require_recent
+
 from ..workloads.user import neighbor_sources
 from .pool import NoWorkers
 from .worker import Job, JobResult, harness_failure, sources_digest
@@ -54,13 +56,16 @@ class DaskPool:
     ``warn`` is called with a message for each unusable worker.
 
     Raises:
-        NoWorkers: ``distributed`` is not installed, or the scheduler is unreachable.
+        NoWorkers: ``distributed`` is missing or too old, or the scheduler is unreachable.
     """
 
     def __init__(self, address: str, hash_seed: int = 0, warn: Callable[[str], None] = print) -> None:
         """Connect to the scheduler. Dask is imported only now, because it is optional."""
         try:
+            require_recent("distributed")
             import distributed
+        except LibraryTooOld as error:
+            raise NoWorkers(str(error)) from None
         except ImportError as error:
             raise NoWorkers("--dask-scheduler needs Dask: install Tercet with the 'dask' extra") from error
         try:
@@ -104,7 +109,7 @@ class DaskPool:
         """Submit a job to any worker."""
         future = Future[JobResult]()
         workload_file = Path(job.plan.main_workload)
-        source = workload_file.read_text(encoding="utf-8") if workload_file.suffix == ".py" else None
+        source = workload_file.read_bytes() if workload_file.suffix == ".py" else None
         neighbors = {} if source is None else neighbor_sources(job.plan.main_workload)
         job = msgspec.structs.replace(job, sources=sources_digest(), workload=source, neighbors=neighbors)
         self._send(job, future)

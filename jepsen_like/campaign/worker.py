@@ -36,7 +36,7 @@ class Job(msgspec.Struct, frozen=True):
     plan: Plan
     keep: str = ""  # directory name for the run's files; "": do not return files
     sources: str = ""  # required ``sources_digest``; "": any
-    workload: str | None = None  # source of a user workload, whose file may not exist on the worker
+    workload: bytes | None = None  # source of a user workload, whose file may not exist on the worker
     neighbors: dict[str, bytes] = {}  # sources of the modules that it imports, by relative path
 
 
@@ -105,7 +105,7 @@ def _local_workload(job: Job) -> Iterator[Plan]:
         return
     with tempfile.TemporaryDirectory(prefix="tercet-") as directory:
         file = Path(directory) / Path(job.plan.main_workload).name
-        for name, source in {**job.neighbors, file.name: job.workload.encode()}.items():
+        for name, source in {**job.neighbors, file.name: job.workload}.items():
             Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
             Path(directory, name).write_bytes(source)
         yield msgspec.structs.replace(job.plan, workloads=(str(file),))
