@@ -92,7 +92,7 @@ for _type in ("bool", "int", "float", "timestamp"):
 
 
 def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
-    """Return the settings of the file's first document, by flag name. What is ignored adds to ``warnings``.
+    """Return the settings of the file's first document, by flag name. Ignored input adds to ``warnings``.
 
     Raises:
         FlagError: The file is unreadable or malformed, or a value does not fit its flag.

@@ -17,7 +17,7 @@ from .goflags.go_format import quoted
 from .goflags.parser import Value
 from .member_config import MemberConfig
 
-#: What is odd about a text that is taken literally.
+#: Signs that a text was not meant literally, each with the end of its warning.
 _ODDITIES: Final = {
     re.compile(r"^\s|\s$|[\x00-\x1f\x7f\ufeff]"): "with its white space or control characters",
     re.compile(r"""^(["']).*\1$"""): "with its quotes",
