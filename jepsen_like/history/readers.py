@@ -17,6 +17,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tercet.net.common.user_files import is_utf_16
+
 from .cbor_seq import is_sequence
 from .edn import Form, Map, parse, to_text
 from .format import (
@@ -81,7 +83,7 @@ def detect(data: bytes) -> str:
     """Return the format of a recording, one of ``FORMATS``; raise ``ValueError`` if it has none of them."""
     if is_sequence(data):
         return "cbor"
-    data = data.removeprefix(BOM_UTF8)
+    data = _as_utf_8(data)
     if not data.strip():
         raise ValueError("the file is empty")
     if _EDN_START.match(data):
@@ -112,9 +114,9 @@ def read_history(
     if format_name == "cbor":
         return decode(data, validate)
     if format_name == "tercet":
-        return decode_lines(data.removeprefix(BOM_UTF8), validate)
+        return decode_lines(_as_utf_8(data), validate)
     if format_name in JEPSEN_FORMATS:
-        text = re.sub(r"\r\r?\n", "\n", data.decode("utf-8-sig", errors="replace"))
+        text = re.sub(r"\r\r?\n", "\n", _as_utf_8(data).decode(errors="replace"))
         if format_name == "jepsen":
             return _read_log(text, validate, has_own_model=has_own_model)
         forms = parse(text) if format_name == "edn" else parse_events(text)
@@ -125,6 +127,13 @@ def read_history(
 def scalar(form: Form) -> Scalar:
     """Return an EDN form as the value of a register: collections become a ``Term``."""
     return Term(to_text(form)) if isinstance(form, list | Map) else form
+
+
+def _as_utf_8(data: bytes) -> bytes:
+    """Remove a byte order mark. Convert UTF-16, in which PowerShell redirects a test's output."""
+    if is_utf_16(data):
+        return data.decode("utf-16", errors="replace").encode()
+    return data.removeprefix(BOM_UTF8)
 
 
 def _require_decodable(events: list[_Event], text: str) -> None:

@@ -23,6 +23,7 @@ COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
 
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
+_IN_UTF_16: Final = f"the file is in UTF-16, as PowerShell's > writes it, and {_NOT_UTF_8}"
 #: Python can be built without some of these modules, so each is imported when it is needed.
 _MODULES_BY_COMPRESSION: Final = {"gzip": "gzip", "bzip2": "bz2", "xz": "lzma"}
 _COMPRESSIONS_BY_MAGIC: Final = {
@@ -47,18 +48,21 @@ def unreadable_form(start: bytes) -> str:
         return f"the file is compressed with {compression}: decompress it first"
     if start.startswith((b"ustar\0", b"ustar  \0"), _TAR_MAGIC_OFFSET):
         return "the file is a tar archive: extract it first"
-    if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return f"the file is in UTF-16, as PowerShell's > writes it, and {_NOT_UTF_8}"
-    return ""
+    return _IN_UTF_16 if is_utf_16(start) else ""
+
+
+def is_utf_16(start: bytes) -> bool:
+    """Return whether a file with these first bytes has the byte order mark of UTF-16."""
+    return start.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
 
 
 def _compression(start: bytes) -> str:
     return next((name for magic, name in _COMPRESSIONS_BY_MAGIC.items() if start.startswith(magic)), "")
 
 
-def _reject_unreadable_form(start: bytes) -> None:
+def _reject_archive(start: bytes) -> None:
     problem = unreadable_form(start)
-    if problem:
+    if problem and not is_utf_16(start):
         raise UnusableFile(problem)
 
 
@@ -69,7 +73,7 @@ def _open_content(path: str | PathLike[str]) -> Iterator[BinaryIO]:
         start = file.peek(START_BYTES)
         compression = _compression(start)
         if compression not in _MODULES_BY_COMPRESSION:
-            _reject_unreadable_form(start)
+            _reject_archive(start)
             yield file
             return
         try:
@@ -78,7 +82,7 @@ def _open_content(path: str | PathLike[str]) -> Iterator[BinaryIO]:
             raise UnusableFile(unreadable_form(start)) from None
         try:
             with module.open(file) as content:
-                _reject_unreadable_form(content.peek(START_BYTES))
+                _reject_archive(content.peek(START_BYTES))
                 yield content
         except (EOFError, OSError, zlib.error, getattr(module, "LZMAError", OSError)) as problem:
             raise UnusableFile(f"cannot decompress the file with {compression}: {problem}") from None
@@ -97,8 +101,10 @@ def open_text(path: str | PathLike[str]) -> Iterator[TextIO]:
     with _open_content(path) as content, io.TextIOWrapper(content, _ENCODING) as text:
         try:
             yield text
-        except UnicodeDecodeError:
-            raise UnusableFile(f"the file {_NOT_UTF_8}") from None
+        except UnicodeDecodeError as problem:
+            raise UnusableFile(
+                _IN_UTF_16 if is_utf_16(problem.object) else f"the file {_NOT_UTF_8}"
+            ) from None
 
 
 def read_content(path: str | PathLike[str]) -> bytes:
@@ -106,7 +112,7 @@ def read_content(path: str | PathLike[str]) -> bytes:
 
     Raises:
         OSError: The file cannot be read.
-        UnusableFile: It is an archive or UTF-16, its compression is damaged, or it expands beyond 1 GiB.
+        UnusableFile: It is an archive, its compression is damaged, or it expands beyond 1 GiB.
     """
     with _open_content(path) as content:
         if isinstance(content, io.BufferedReader):  # it is not compressed
@@ -123,12 +129,15 @@ def read_text(path: str | PathLike[str]) -> str:
         return io.TextIOWrapper(io.BytesIO(read_content(path)), _ENCODING).read()
     except UnicodeDecodeError as problem:
         line = problem.object.count(b"\n", 0, problem.start) + 1
-        raise UnusableFile(f"line {line}: this {_NOT_UTF_8}") from None
+        cause = _IN_UTF_16 if is_utf_16(problem.object) else f"line {line}: this {_NOT_UTF_8}"
+        raise UnusableFile(cause) from None
 
 
 def read_source(path: str | PathLike[str]) -> bytes:
     """Return a Python file, whose encoding is left to Python. Raises ``OSError`` or ``UnusableFile``."""
     with open(path, "rb") as file:
         source = file.read()
-    _reject_unreadable_form(source)
+    problem = unreadable_form(source)
+    if problem:
+        raise UnusableFile(problem)
     return source

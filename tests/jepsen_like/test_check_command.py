@@ -230,7 +230,7 @@ def test_crash_of_a_client_completes_its_operation_as_indeterminate(check: Check
     assert check(before + crash.format(7) + after)[0] == "unknown"
 
 
-@pytest.mark.parametrize("encoding", ["gbk", "utf-8-sig"])
+@pytest.mark.parametrize("encoding", ["gbk", "utf-16", "utf-8-sig"])
 def test_messages_may_be_in_any_encoding(check: Check, encoding: str) -> None:
     log = written(STALE, "console") + "WARN jepsen.checker: \u9519\u8bef\n"
     maps = written(STALE) + '{:process :nemesis :type :info :f :kill :value "\u9519\u8bef"}\n'
