@@ -102,9 +102,8 @@ def open_text(path: str | PathLike[str]) -> Iterator[TextIO]:
         try:
             yield text
         except UnicodeDecodeError as problem:
-            raise UnusableFile(
-                _IN_UTF_16 if is_utf_16(problem.object) else f"the file {_NOT_UTF_8}"
-            ) from None
+            cause = _IN_UTF_16 if is_utf_16(problem.object) else f"the file {_NOT_UTF_8}"
+            raise UnusableFile(cause) from None
 
 
 def read_content(path: str | PathLike[str]) -> bytes:

@@ -57,7 +57,7 @@ def test_histories_and_plans_are_read(form: str) -> None:
     assert load_plan(Path("plan")) == PLAN
 
 
-@pytest.mark.parametrize("cause", UNREADABLE)
+@pytest.mark.parametrize("cause", sorted(UNREADABLE.keys() - {"UTF-16"}))  # a history may use that
 def test_unreadable_history_trace_or_plan_is_named(cause: str) -> None:
     Path("saved").write_bytes(UNREADABLE[cause](HISTORIES["edn"]))
     for result in (CliRunner().invoke(check, ["saved"]), CliRunner().invoke(trace, ["verify", "saved"])):

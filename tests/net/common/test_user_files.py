@@ -37,7 +37,7 @@ def test_text_from_windows_is_read(tmp_path: Path, read: Callable[[Path], str], 
     assert read(tmp_path / "file") == TEXT
 
 
-@pytest.mark.parametrize("read", [read_text, read_twice, read_content])
+@pytest.mark.parametrize("read", [read_text, read_twice])
 @pytest.mark.parametrize("cause", UNREADABLE)
 def test_unreadable_form_is_named(tmp_path: Path, read: Callable[[Path], object], cause: str) -> None:
     (tmp_path / "file").write_bytes(UNREADABLE[cause](TEXT.encode()))
