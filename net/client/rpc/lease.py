@@ -134,19 +134,13 @@ class LeaseCalls(Caller):
 
     async def _keepalive_on_new_stream(self, connection: GrpcChannel, lease_id: int) -> bytes | None:
         """Send one keep-alive on its own stream. Return the response, or None if there is none."""
-        window = self.connector.windows.of(KEEP_ALIVE_PATH, inf)
-        if not window.try_enter():
-            await window.enter(inf)  # the caller limits the wait
-        call = None
+        call = await self.connector.windows.of(KEEP_ALIVE_PATH, inf).start(connection, self.metadata)
+        call.is_retryable = True
         try:
-            call = connection.start(KEEP_ALIVE_PATH, self.metadata)
-            call.is_retryable = True
             call.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(), end=True)
             return await call.receive()
         finally:
-            if call is not None:
-                call.cancel()
-            window.leave()
+            call.cancel()
 
 
 class KeepAlive:

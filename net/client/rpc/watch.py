@@ -259,13 +259,16 @@ class Watch:
         if self._restores not in (None, self._client.restores):
             self._fail_restored("the client has moved to another incarnation")
         self._restores = self._client.restores
+        window = self._client.connector.windows.of_watches(PATH)
         try:
-            call = self._connection.start(PATH, (("hasleader", "true"), *self._client.metadata))
+            call = await window.start(self._connection, (("hasleader", "true"), *self._client.metadata))
         except NotProcessed:
             self._client.connector.rotate_from(
                 self._connection
             )  # it is at its stream limit until other watches end
             raise
+        window.keep_stream(call)
+        window.leave()
         call.is_retryable = True
         self._call = call
         self._fragments.clear()
@@ -285,6 +288,7 @@ class Watch:
             # Query the member's version. Without it, the watch requests no progress notifications.
             with suppress(NotProcessed):
                 self._status_call = self._start_unary("/etcdserverpb.Maintenance/Status", b"")
+                window.keep_stream(self._status_call)
         message = None
         with self._client.world.clock.timeout(self._client.request_timeout):
             message = await call.receive()

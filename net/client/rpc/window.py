@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -27,11 +27,18 @@ from tercet.net.world import Clock
 
 from .errors import NotProcessed, NotSent
 
+if TYPE_CHECKING:
+    from .channel import Call, GrpcChannel
+
 #: Even a slow member serves this many calls per second, so it can finish a full window within the timeout.
 CALLS_PER_SECOND: Final = 200
 CALLS_MAX: Final = 1024
-#: One of this many streams is left to the calls without a window, such as watches.
+#: One of this many streams is left to the calls without a window, such as batches of commands.
 _STREAMS_PER_SPARE: Final = 8
+#: Calls wait only if at least one of this many streams will soon be free.
+_STREAMS_PER_SHORT_CALL: Final = 4
+#: These get the next free stream, because their callers take a delay for a silent member, or lose a lease.
+_URGENT_METHODS: Final = ("/LeaseKeepAlive", "/LeaseRevoke")
 
 
 @dataclass(slots=True, eq=False)
@@ -59,25 +66,33 @@ def not_sent_error(path: str) -> NotSent:
 class _Streams:
     """The streams that the windows of one connection share. ``streams_max`` returns the server's limit.
 
-    A watch keeps its stream, so waiting for that one could last forever. If such calls need more than the
-    spare streams, the connection reaches the server's limit, and the client opens another one.
+    A watch keeps its stream, so waiting for that one could last forever. If watches hold most streams, calls
+    therefore do not wait. The connection then reaches the server's limit, and the client opens another one.
     """
 
     def __init__(self, streams_max: Callable[[], int] = lambda: sys.maxsize) -> None:
         self._streams_max = streams_max
-        self.used = 0
+        self.used = 0  # by the calls that the windows count
+        self.kept = 0  # by watches
         self.turns: dict[CallWindow, None] = {}  # the windows that may have waiting calls, next one first
 
     def is_full(self) -> bool:
         limit = self._streams_max()
-        return self.used > 0 and self.used >= limit - limit // _STREAMS_PER_SPARE
+        if self.used + self.kept < limit - limit // _STREAMS_PER_SPARE:
+            return False
+        return self.used >= max(1, limit // _STREAMS_PER_SHORT_CALL)
+
+    def release_kept(self) -> None:
+        self.kept -= 1
+        self.admit_waiting()
 
     def admit_waiting(self) -> None:
-        """Pass the free streams to waiting calls. Methods take turns, so a burst delays no lease renewal."""
+        """Pass the free streams to waiting calls. Urgent methods go first, and the others take turns."""
         while not self.is_full():
-            window = next((window for window in self.turns if window._free_places), None)
-            if window is None:
+            candidates = [window for window in self.turns if window._free_places]
+            if not candidates:
                 return
+            window = max(candidates, key=lambda window: window._is_urgent)  # the first among equals
             del self.turns[window]
             if window._waiting:
                 window._admit_next()
@@ -91,6 +106,7 @@ class CallWindow:
         self._streams = streams or _Streams()
         self._clock = clock
         self._path = path
+        self._is_urgent = path.endswith(_URGENT_METHODS)
         self._free_places = limit
         self._waiting: OrderedDict[_Waiter, None] = OrderedDict()  # oldest first
 
@@ -131,12 +147,34 @@ class CallWindow:
             raise NotProcessed("the connection has been closed")
         raise not_sent_error(self._path)
 
+    async def start(self, connection: GrpcChannel, metadata: tuple[tuple[str, str], ...]) -> Call:
+        """Wait for a place without a time limit, and open a call that counts until it ends.
+
+        Raises:
+            NotProcessed: The client has left the connection, or that accepts no further call.
+        """
+        if not self.try_enter():
+            await self.enter(inf)
+        try:
+            call = connection.start(self._path, metadata)
+        except NotProcessed:
+            self.leave()
+            raise
+        call.on_end = self.leave
+        return call
+
     def leave(self) -> None:
         """Pass the place of a counted call to a waiting one."""
         self._free_places += 1
         self._streams.used -= 1
         if self._streams.turns:
             self._streams.admit_waiting()
+
+    def keep_stream(self, call: Call) -> None:
+        """Record a call that may stay open, so that no other one waits for its end. This sets ``on_end``."""
+        if not call.ended:
+            call.on_end = self._streams.release_kept
+            self._streams.kept += 1
 
     def _admit_next(self) -> None:
         self._free_places -= 1
@@ -170,6 +208,12 @@ class CallWindows:
         """Return the window of a method. ``timeout`` is that of the client, in seconds."""
         if path not in self._windows:
             self._windows[path] = CallWindow(self._clock, path, limit_for(timeout), self._streams)
+        return self._windows[path]
+
+    def of_watches(self, path: str) -> CallWindow:
+        """Return the window in which watches start. It admits one at a time, as each may take two streams."""
+        if path not in self._windows:
+            self._windows[path] = CallWindow(self._clock, path, 1, self._streams)
         return self._windows[path]
 
     def on_slow_success(self, path: str) -> None:

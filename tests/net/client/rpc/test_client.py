@@ -336,9 +336,28 @@ def test_calls_beyond_the_stream_limit_wait_on_their_connection(streams: int) ->
                 nursery.start_soon(call)
         assert client.current_connection is connection
         assert len(finished) == 50
-        assert finished[-1] == "put"  # the methods have taken turns
+        assert finished[-1] == "put"  # the renewals have overtaken them
 
     with_client(test, max_concurrent_streams=streams)
+
+
+def test_calls_and_watches_share_the_streams_of_one_connection() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        async def put_and_watch(key: bytes) -> None:
+            written = await client.put(key, b"")
+            async with client.watch(key, start_revision=written.header.revision) as watch:
+                await watch.receive()
+
+        async with client.watch(b"a"), client.watch(b"b"), client.watch(b"c"):
+            connection = client.current_connection
+            async with trio.open_nursery() as nursery:
+                for number in range(60):
+                    nursery.start_soon(client.put, b"put", b"")
+                    if number < 6:
+                        nursery.start_soon(put_and_watch, b"%d" % number)
+            assert client.current_connection is connection
+
+    with_client(test, max_concurrent_streams=16)
 
 
 def test_requested_progress_arrives_as_an_empty_batch() -> None:
