@@ -21,9 +21,11 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
 FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/test_wal_sweeps.py
 # `make test-lowest` runs the basic tests of these paths, which cover the main use of most dependencies.
-LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/net/server/auth/test_jwt.py \
-	tests/net/proxies/dns/test_zone.py tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py \
-	tests/e2e/test_restart.py
+LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2e/test_restart.py \
+	tests/net/server/auth/test_jwt.py tests/net/tls/test_pem.py tests/net/proxies/dns/test_zone.py \
+	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
+# Only these costly tests notice an AnyIO that is too old.
+LOWEST_COSTLY_TESTS := tests/net/client/test_spread_on_asyncio.py
 # The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
@@ -91,6 +93,7 @@ test-packages: bytecode debian
 test-lowest: WORKERS = 2  # these tests do not wait
 test-lowest: lowest-versions
 	$(LOWEST_VENV)/bin/pytest -q $(PYTEST_OPTIONS) --tier=basic $(LOWEST_TESTS) $(PYTEST_ARGS)
+	$(LOWEST_VENV)/bin/pytest -q $(PYTEST_OPTIONS) -m 'not nightly' $(LOWEST_COSTLY_TESTS)
 
 lint-scripts: tool-lint-scripts
 

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Final
 
 LOWEST_VERSIONS: Final = {
-    "anyio": "4.6",
+    "anyio": "4.7",  # 4.6 reports a shielded task as cancelled, so Tercet would cancel its children
     "distributed": "2026.8",
     "edn-format": "0.8",
     "hypothesis": "6.135",

@@ -29,7 +29,7 @@ NEWEST_HYPOTHESIS := 6.179.0
 UV := 0.14.0
 LOWEST_VENV := build/lowest
 # The part of the extra `dev` that `make test-lowest` needs. The rest would raise the versions of Tercet's dependencies.
-LOWEST_DEV := 'anyio>=4.6' 'pydantic>=2.12' 'pytest-timeout>=2.3' 'pytest-trio>=0.8' 'pytest-xdist>=3.8'
+LOWEST_DEV := 'anyio>=4.7' 'pydantic>=2.12' 'pytest-timeout>=2.3' 'pytest-trio>=0.8' 'pytest-xdist>=3.8'
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 

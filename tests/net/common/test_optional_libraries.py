@@ -41,7 +41,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install
 
 @pytest.mark.parametrize(
     ("version", "expected"),
-    [("3.7.1", True), ("4.5.2", True), ("4.6", False), ("4.6.2.post1", False), ("4.10.0", False)],
+    [("3.7.1", True), ("4.6.2.post1", True), ("4.7", False), ("4.7.0", False), ("4.10.0", False)],
 )
 def test_versions_are_compared_as_numbers(version: str, expected: bool, install: Install) -> None:
     install("anyio", version)
@@ -60,7 +60,7 @@ def test_old_anyio_rejects_a_lock_before_it_is_taken(install: Install, tmp_path:
     async def main() -> None:
         async with tercet.connect(cluster.endpoints) as db:
             revision = await db.put("other calls", "work")
-            with pytest.raises(ImportError, match=r"needs anyio 4\.6 or later, but 4\.2\.0 is installed"):
+            with pytest.raises(ImportError, match=r"needs anyio 4\.7 or later, but 4\.2\.0 is installed"):
                 async with db.lock("L"):
                     pytest.fail("the body has run")
             assert await db.put("other calls", "work") == revision + 1
@@ -79,7 +79,7 @@ def test_old_anyio_that_is_imported_inside_a_block_is_not_used(install: Install)
 
 
 def test_simulated_host_sees_the_installed_version(install: Install) -> None:
-    import importlib_metadata  # noqa: F401 - it adds a finder
+    pytest.importorskip("importlib_metadata")  # this backport adds a finder
 
     @tercet.simulate(members=0, clients=1, faults="none", seeds=1)
     async def test(world: tercet.SimulatedWorld) -> None:
