@@ -70,13 +70,12 @@ class Listeners:
         """
         # As in etcd, HTTP/2 is preferred: a proxy that offers both protocols may have to forward gRPC.
         client_credentials = ServerCredentials(self._world, config.client_tls, protocols=("h2", "http/1.1"))
-        http_credentials = ServerCredentials(self._world, config.client_tls, protocols=("http/1.1",))
         peer_credentials = ServerCredentials(self._world, config.peer_tls)
         for flag, urls, credentials, listeners in (
             ("listen-peer-urls", config.listen_peer_urls, peer_credentials, self.peer),
             ("listen-client-urls", config.listen_client_urls, client_credentials, self.client),
-            ("listen-client-http-urls", config.listen_client_http_urls, http_credentials, self.http),
-            ("listen-metrics-urls", config.listen_metrics_urls, http_credentials, self.metrics),
+            ("listen-client-http-urls", config.listen_client_http_urls, client_credentials, self.http),
+            ("listen-metrics-urls", config.listen_metrics_urls, client_credentials, self.metrics),
         ):
             origin = f"The address comes from --{flag}={','.join(urls)}"
             if config.peers and flag in ("listen-peer-urls", "listen-client-urls"):

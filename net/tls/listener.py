@@ -62,6 +62,7 @@ class TlsListener:
         self._world = world
         self._listener = listener
         self.credentials = credentials
+        self.http1_credentials = ServerCredentials(world, credentials.settings, protocols=("http/1.1",))
         self.allow_plaintext = allow_plaintext
 
     @property
@@ -82,6 +83,7 @@ class _Accepted:
         self._world = world
         self._transport = transport
         self._listener = listener
+        self.credentials = listener.credentials  # they determine the protocols that the handshake offers
         self._inner: Connection | None = None
         self._unread_plaintext = b""  # plaintext bytes consumed by protocol detection
         self.client_common_name = ""
@@ -143,7 +145,7 @@ class _Accepted:
                     self._inner = self._transport
                     return self._transport
                 if first_bytes:
-                    context = self._listener.credentials.context()
+                    context = self.credentials.context()
                     tls = TlsConnection(self._transport, context, server_side=True, early=first_bytes)
                     await tls.handshake(budget=self._world.budget)
                     await self._check_client_certificate(tls)
@@ -175,6 +177,12 @@ class _Accepted:
         if not settings.skip_san_check:
             await check_remote(certificate, tls.remote, self._world.net)
         check_revoked(self._listener.credentials.revoked(), tls.raw_certificates())
+
+
+def offer_only_http1(connection: Connection) -> None:
+    """Keep an accepted connection from negotiating HTTP/2. Call this before its first ``receive``."""
+    if isinstance(connection, _Accepted):
+        connection.credentials = connection._listener.http1_credentials
 
 
 def _in_etcds_words(problem: Exception) -> str:

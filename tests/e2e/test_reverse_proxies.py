@@ -26,6 +26,7 @@ from tests.support.e2e.processes import (
     HOST,
     TIMEOUT,
     Cluster,
+    Member,
     environment,
     free_ports,
     wait_until,
@@ -173,6 +174,23 @@ def test_gateway_and_health_check_work_over_http2(site: Site, start) -> None:
     curl = ["curl", "--silent", "--show-error", "--fail", "--noproxy", "*", "--http2-prior-knowledge"]
     assert "revision" in site.run(*curl, f"{url}/v3/kv/put", "--data", '{"key": "YQ=="}')
     assert json.loads(site.run(*curl, f"{url}/health"))["health"] == "true"
+
+
+def test_node_that_waits_for_its_peers_responds_to_a_probe_that_offers_http2(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    pair = authority.sign("member", hosts=[HOST])
+    client_port, peer_port, unused_port = free_ports(3)
+    url = f"https://{HOST}:{client_port}"
+    flags = ["--name=n1", f"--data-dir={tmp_path}/n1", f"--listen-client-urls={url}"]
+    flags += [f"--cert-file={pair.cert_file}", f"--key-file={pair.key_file}"]
+    flags.append(f"--peers=n1={HOST}:{peer_port},n2={HOST}:{unused_port}")
+    node = Member("n1", client_port, peer_port, tmp_path, flags)
+    node.start()
+    try:
+        probe = ["curl", "--silent", "--noproxy", "*", "--http2", "--cacert", authority.file, f"{url}/livez"]
+        wait_until("the node is alive", lambda: subprocess.run(probe, capture_output=True).stdout == b"ok\n")
+    finally:
+        node.stop()
 
 
 def test_member_without_a_quorum_serves_health_checks_over_http2_but_no_data(tmp_path: Path) -> None:

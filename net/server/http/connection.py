@@ -20,6 +20,7 @@ from tercet.net.common.request_memory import IsAuthenticated
 from tercet.net.common.tasks import in_background
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.replica.replica import Replica
+from tercet.net.tls.listener import offer_only_http1
 from tercet.net.world import Connection, World
 
 from ...common.call import Methods, UnaryHandler
@@ -136,9 +137,10 @@ class _RouterHandler:
 
 
 def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awaitable[None]]:
-    """Return the serve function for an HTTP-only listener."""
+    """Return the serve function for a listener with only HTTP/1.1, as a waiting node has."""
 
     async def serve(connection: Connection) -> None:
+        offer_only_http1(connection)
         await handler(world, connection, b"")
 
     return serve
