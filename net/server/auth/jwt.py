@@ -22,6 +22,7 @@ from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcRejected, Status
 
 from ...config.goflags.go_format import parse_duration
+from ...tls.pem import blocks_in, private_key_in
 
 _TTL_SECONDS: Final = 300.0  # Fixed: etcd's default, which the option ttl changes.
 _OPTION_NAMES = ("sign-method", "pub-key", "priv-key", "ttl")
@@ -181,16 +182,17 @@ def _check_key_type(method: str, verification_key: object) -> None:
 
 def _load_private_key(data: bytes) -> Any:
     try:
-        return serialization.load_pem_private_key(data, None)
+        return serialization.load_pem_private_key(private_key_in(data, "priv-key"), None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ValueError(f"auth: the private key cannot be read: {error}") from None
 
 
 def _load_public_key(data: bytes) -> Any:
     try:
-        if b"BEGIN CERTIFICATE" in data:
-            return load_pem_x509_certificate(data).public_key()
-        return serialization.load_pem_public_key(data)
+        pem = b"".join(block.encode() for block in blocks_in(data, "pub-key"))
+        if b"BEGIN CERTIFICATE" in pem:
+            return load_pem_x509_certificate(pem).public_key()
+        return serialization.load_pem_public_key(pem)
     except (ValueError, UnsupportedAlgorithm) as error:
         raise ValueError(f"auth: the public key cannot be read: {error}") from None
 

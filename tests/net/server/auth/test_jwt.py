@@ -102,6 +102,12 @@ def test_token_is_that_of_the_baseline() -> None:
     assert tokens.issue("", "", "alice", 7) == token
 
 
+def test_keys_may_have_a_bom_and_blank_lines(keys: dict[str, Keys]) -> None:
+    public, private = (b"\xef\xbb\xbf" + key.replace(b"\n", b"\r\n\r\n") for key in keys["ES256"])
+    token = _tokens((public, private), "ES256").issue("", "", "alice", 7)
+    assert _tokens(keys["ES256"], "ES256").look_up(token) == Identity("alice", 7)
+
+
 def test_forged_and_malformed_tokens_are_rejected(keys: dict[str, Keys]) -> None:
     tokens = _tokens(keys["RS256"], "RS256", only="pub-key")
     claims = {"username": "root", "revision": 7, "exp": 2000}
