@@ -1,6 +1,6 @@
 """The lowest versions of the optional libraries, and the check that precedes the use of each.
 
-An installer enforces the bounds of an extra only if the user asks for that extra, and programs bring their
+An installer enforces the bounds of an extra only if the user requests that extra, and programs bring their
 own AnyIO or Pydantic. ``tests/project/test_dependencies.py`` compares the table with ``pyproject.toml``.
 """
 

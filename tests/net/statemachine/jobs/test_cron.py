@@ -120,7 +120,7 @@ def runs_of_model(clock: dict[int, datetime], matches: Matches, is_fixed: bool) 
 
 
 def changes_of_offset(zone: ZoneInfo, years: range) -> list[int]:
-    """Return the first quarter of an hour after each change."""
+    """Return the changes that happen at a quarter of an hour. The model cannot show Casey's, at 00:01."""
 
     def changes_in(times: range) -> list[int]:
         offsets = [datetime.fromtimestamp(time, zone).utcoffset() for time in times]
@@ -128,7 +128,8 @@ def changes_of_offset(zone: ZoneInfo, years: range) -> list[int]:
 
     start, end = (int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) for year in (years.start, years.stop))
     days = changes_in(range(start, end, DAY))
-    return [time for day in days for time in changes_in(range(day - DAY, day + 1, QUARTER))]
+    quarters = [time for day in days for time in changes_in(range(day - DAY, day + 1, QUARTER))]
+    return [time for time in quarters if changes_in(range(time - 1, time + 1))]
 
 
 def compare_with_model(zone: ZoneInfo, change: int, rng: random.Random, expressions: int) -> None:
