@@ -7,6 +7,7 @@ connection.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -83,6 +84,7 @@ class GatewayConnection:
 
     def __init__(self, world: World, connection: Connection, authority: str) -> None:
         self.usable = True
+        self.streams_max = sys.maxsize  # requests are pipelined, and each stream has its own connection
         self._world = world
         self._connection = connection
         self._authority = authority

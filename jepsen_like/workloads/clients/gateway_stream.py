@@ -7,6 +7,7 @@ POST instead, which returns JSON lines.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -53,6 +54,7 @@ class GatewayStream:
     ) -> None:
         """Prepare a call of ``method``, whose HTTP path is ``path``, on the member at ``authority``."""
         self.ended = False
+        self.on_end: Callable[[], None] | None = None  # called once, by ``cancel``
         self.abandoned = False
         self.is_retryable = False  # without effect: HTTP/1.1 has no PING
         self._world = world
@@ -202,6 +204,9 @@ class GatewayStream:
 
     def cancel(self) -> None:
         """See ``Call.cancel``. Messages that have already arrived can still be received."""
+        if self.on_end is not None:
+            self.on_end()
+            self.on_end = None
         self.ended = True
         if self._connection is not None:
             self._connection.close()
