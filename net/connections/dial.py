@@ -8,9 +8,10 @@ import math
 from ..common.address import Address, read_url
 from ..tls import mismatch
 from ..tls.connection import TlsConnection
-from ..tls.context import ClientCredentials, read_file
+from ..tls.context import ClientCredentials
+from ..tls.revocation import check_revoked
 from ..tls.settings import ClientTls, TlsError, uses_tls
-from ..tls.verify import CertificateRejected, check_allowed, check_revoked
+from ..tls.verify import CertificateRejected, check_allowed
 from ..world import Connection, Listener, World
 from .http_client import open_tunnel
 
@@ -126,7 +127,7 @@ class Dialer:
         """Verify the server's certificate against the revocation list and the allowed names, if any."""
         settings = self._credentials.settings
         if settings.crl_file:
-            check_revoked(read_file(self._world, settings.crl_file), tls.raw_certificates())
+            check_revoked(self._world, settings.crl_file, tls.raw_certificates())
         if settings.allowed_cn or settings.allowed_hostname:
             certificate = tls.certificate()
             if not certificate:

@@ -18,8 +18,9 @@ from ..world import Connection, Listener, World
 from .connection import TlsConnection, is_unexpected_eof
 from .context import ServerCredentials
 from .mismatch import HANDSHAKE_RECORD, rejection_reason
+from .revocation import check_revoked
 from .settings import TlsError
-from .verify import CertificateRejected, check_allowed, check_remote, check_revoked
+from .verify import CertificateRejected, check_allowed, check_remote
 
 # Fixed: a handshake takes at most 3 round trips, so this allows 10 s for each.
 HANDSHAKE_SECONDS: Final = 30.0  # includes the wait for the work budget, behind thousands of other clients
@@ -176,7 +177,8 @@ class _Accepted:
         check_allowed(certificate, tls.client_common_name, settings.allowed_cn, settings.allowed_hostname)
         if not settings.skip_san_check:
             await check_remote(certificate, tls.remote, self._world.net)
-        check_revoked(self._listener.credentials.revoked(), tls.raw_certificates())
+        if settings.crl_file:
+            check_revoked(self._world, settings.crl_file, tls.raw_certificates())
 
 
 def offer_only_http1(connection: Connection) -> None:

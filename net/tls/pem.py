@@ -122,12 +122,16 @@ def described(data: bytes, path: str) -> str:
         return f"{path}: the file has only {', '.join(kinds)}"
     if not data.strip():
         return f"{path}: the file is empty, or is a pipe, which cannot be read again for each connection"
-    if _DER_START.match(data):
+    if starts_as_der(data):
         return (
             f"{path}: the file is DER or PKCS #12: convert it to PEM with 'openssl x509', 'openssl pkey' or"
             " 'openssl pkcs12 -nodes'"
         )
     return f"{path}: {unreadable_form(data) or 'no line starts with -----BEGIN'}"
+
+
+def starts_as_der(data: bytes) -> bool:
+    return _DER_START.match(data) is not None
 
 
 def _joined(blocks: Iterable[Block]) -> bytes:

@@ -1,4 +1,4 @@
-"""etcd's certificate checks beyond chain verification: names, addresses and revocation.
+"""etcd's certificate checks beyond chain verification: names and addresses.
 
 A client certificate with subject alternative names (SANs) is valid only from those hosts; one without SANs is
 valid from anywhere. Allowed common names or host names are checked on both accepted and dialed connections.
@@ -45,28 +45,6 @@ def common_name_in(certificate: bytes) -> str:
 
     names = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[0].value) if names else ""
-
-
-def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> None:
-    """Raise ``CertificateRejected`` if a DER certificate is in the revocation list (PEM, DER or None)."""
-    if revocations is None:
-        return
-    from cryptography import x509  # lazy: slow to import
-
-    is_pem = b"-----BEGIN" in revocations
-    try:
-        revoked = x509.load_pem_x509_crl(revocations) if is_pem else x509.load_der_x509_crl(revocations)
-    except ValueError as problem:
-        raise CertificateRejected(f"transport: cannot read the revocation list: {problem}") from None
-    for der in certificates:
-        # OpenSSL accepts more encodings, and ignores the certificates that the chain does not need.
-        try:
-            serial = x509.load_der_x509_certificate(der).serial_number
-            entry = revoked.get_revoked_certificate_by_serial_number(serial)
-        except (ValueError, x509.InvalidVersion) as problem:
-            raise CertificateRejected(f"transport: cannot read a certificate: {problem}") from None
-        if entry is not None:
-            raise CertificateRejected(f"transport: certificate serial {serial:x} revoked")
 
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:

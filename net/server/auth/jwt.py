@@ -22,7 +22,7 @@ from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcRejected, Status
 
 from ...config.goflags.go_format import parse_duration
-from ...tls.pem import blocks_in, private_key_in
+from ...tls.pem import blocks_in, described, private_key_in
 
 _TTL_SECONDS: Final = 300.0  # Fixed: etcd's default, which the option ttl changes.
 _OPTION_NAMES = ("sign-method", "pub-key", "priv-key", "ttl")
@@ -65,15 +65,16 @@ class JwtTokens:
             ValueError: an option is invalid, a key is missing, or the keys do not match.
             OSError: a key cannot be read.
         """
-        if any(name not in _OPTION_NAMES for name in options):
-            raise ValueError("auth: invalid auth options")
+        for name in options:
+            if name not in _OPTION_NAMES:
+                raise ValueError(f"auth: invalid auth options: unknown option {name!r}")
         self._method = options.get("sign-method", "")
         if self._method not in _METHODS:
             raise ValueError("auth: invalid auth signature method")
         self._ttl = parse_duration(options["ttl"]) if options.get("ttl") else _TTL_SECONDS
-        public = read(options["pub-key"]) if options.get("pub-key") else b""
-        private = read(options["priv-key"]) if options.get("priv-key") else b""
-        verification_key, signing_key = _load_keys(self._method, public, private)
+        public_path = options.get("pub-key", "")
+        private_path = options.get("priv-key", "")
+        verification_key, signing_key = _load_keys(self._method, public_path, private_path, read)
         self._verification_key = _bind(verification_key, self._method)
         self._signing_key = None if signing_key is None else _bind(signing_key, self._method)
         self._wall_clock = wall
@@ -151,50 +152,59 @@ def _bind(key: Any, method: str) -> jwt.PyJWK:
     return jwt.PyJWK(jwt.get_algorithm_by_name(method).to_jwk(key, as_dict=True), method)
 
 
-def _load_keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
+def _load_keys(
+    method: str, public_path: str, private_path: str, read: Callable[[str], bytes]
+) -> tuple[Any, Any]:
     """Return the verification key and the signing key, which may be None."""
     if method.startswith("HS"):  # HMAC: one secret serves both purposes
-        if not private:
+        if not private_path:
             raise ValueError("auth: missing key data")
-        return private, private
-    if not public and not private:
+        secret = read(private_path)
+        if not secret:
+            raise ValueError(f"auth: missing key data ({private_path} is empty)")
+        return secret, secret
+    if not public_path and not private_path:
         raise ValueError("auth: missing key data")
-    signing_key = _load_private_key(private) if private else None
-    verification_key = _load_public_key(public) if public else None
+    signing_key = _load_private_key(read(private_path), private_path) if private_path else None
+    verification_key = _load_public_key(read(public_path), public_path) if public_path else None
     if signing_key is not None:
         derived = signing_key.public_key()
         if verification_key is not None and _der_of(derived) != _der_of(verification_key):
-            raise ValueError("auth: public and private keys don't match")
+            raise ValueError(f"auth: public and private keys don't match ({public_path}, {private_path})")
         verification_key = derived
-    _check_key_type(method, verification_key)
+    _check_key_type(method, verification_key, private_path or public_path)
     return verification_key, signing_key
 
 
-def _check_key_type(method: str, verification_key: object) -> None:
+def _check_key_type(method: str, verification_key: object, path: str) -> None:
     """Raise ``ValueError`` unless the key has the algorithm and the curve that the method needs."""
     if not isinstance(verification_key, _FAMILIES[method[:2]]):
-        raise ValueError(f"auth: the key type does not match {method}")
+        raise ValueError(f"auth: the key type does not match {method} ({path})")
     if isinstance(verification_key, ec.EllipticCurvePublicKey):
         curve = verification_key.curve.name
         if curve != _CURVES[method]:
-            raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, the key has {curve}")
+            raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, {path} has {curve}")
 
 
-def _load_private_key(data: bytes) -> Any:
+def _load_private_key(data: bytes, path: str) -> Any:
+    key = private_key_in(data, path)
     try:
-        return serialization.load_pem_private_key(private_key_in(data, "priv-key"), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ValueError(f"auth: the private key cannot be read: {error}") from None
-
-
-def _load_public_key(data: bytes) -> Any:
-    try:
-        pem = b"".join(block.encode() for block in blocks_in(data, "pub-key"))
-        if b"BEGIN CERTIFICATE" in pem:
-            return load_pem_x509_certificate(pem).public_key()
-        return serialization.load_pem_public_key(pem)
+        return serialization.load_pem_private_key(key, None)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise ValueError(f"auth: the public key cannot be read: {error}") from None
+        raise ValueError(f"auth: the private key in {path} cannot be read: {error}") from None
+
+
+def _load_public_key(data: bytes, path: str) -> Any:
+    """Return the first public key of a PEM file, which may be that of a certificate."""
+    for block in blocks_in(data, path):
+        try:
+            if block.kind == "CERTIFICATE":
+                return load_pem_x509_certificate(block.encode()).public_key()
+            if block.kind.endswith("PUBLIC KEY"):
+                return serialization.load_pem_public_key(block.encode())
+        except (ValueError, UnsupportedAlgorithm) as error:
+            raise ValueError(f"auth: the public key in {path} cannot be read: {error}") from None
+    raise ValueError(f"auth: no public key found in {described(data, path)}")
 
 
 def _der_of(key: Any) -> bytes:

@@ -17,7 +17,6 @@ from tercet.net.real.world import real_world
 from tercet.net.tls.auto import with_certificate
 from tercet.net.tls.checked_files import CheckedFiles
 from tercet.net.tls.context import (
-    CLIENT_PORT_PROTOCOLS,
     ClientCredentials,
     ServerCredentials,
     peer_client_tls,
@@ -173,9 +172,9 @@ def test_versions_and_suites_limit_the_port_and_its_dialer(
 def test_server_chooses_the_suite_and_the_protocol() -> None:
     world = client_world("test")
     own = SERVER._replace(max_version="TLS1.2", cipher_suites=(AES_128, AES_256))
-    server = ServerCredentials(world, own, protocols=CLIENT_PORT_PROTOCOLS).context()
+    server = ServerCredentials(world, own, protocols=("h2", "http/1.1")).context()
     other = CLIENT._replace(cipher_suites=(AES_256, AES_128))
-    for offered, chosen in ((["h2"], "h2"), (["h2", "http/1.1"], "http/1.1"), (["x"], None), ([], None)):
+    for offered, chosen in ((["h2"], "h2"), (["h2", "http/1.1"], "h2"), (["x"], None), ([], None)):
         _, dialed = handshake(server, ClientCredentials(world, other, protocols=offered).context())
         assert (dialed.selected_alpn_protocol(), dialed.cipher()[0]) == (chosen, CIPHERS[AES_128])
 

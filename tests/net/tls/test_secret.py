@@ -145,7 +145,10 @@ async def test_member_with_a_secret_and_certificates_is_rejected(options, monkey
 
 
 def test_client_with_a_secret_and_certificates_as_arguments_is_rejected():
-    values = dict.fromkeys(("tls", "cacert", "cert", "key"), "given") | {"insecure_skip_tls_verify": True}
+    values = dict.fromkeys(("cacert", "cert", "key"), "given") | {
+        "tls": True,
+        "insecure_skip_tls_verify": True,
+    }
     for option, value in values.items():
         with pytest.raises(ValueError, match="secret= replaces"):
             tercet.connect(secret=OLD, **{option: value})

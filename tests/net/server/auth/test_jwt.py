@@ -21,6 +21,7 @@ from tercet.net.world import World
 
 from tests.support.net.server.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
 from tests.support.net.tls.certificates import Authority
+from tests.support.saved_files import EDITED
 from tests.support.simulated_host import run_in_world
 
 Keys = tuple[bytes, bytes]  # public, private
@@ -141,6 +142,13 @@ def test_certificate_can_supply_the_public_key(tmp_path: Path) -> None:
     assert _tokens((pair.certificate, b""), "ES256", only="pub-key").look_up(token) == Identity("alice", 7)
 
 
+@pytest.mark.parametrize("form", EDITED)
+def test_key_files_load_as_editors_save_them(keys: dict[str, Keys], form: str) -> None:
+    public, private = map(EDITED[form], keys["ES256"])
+    token = _tokens((public, private), "ES256").issue("", "", "alice", 7)
+    assert _tokens(keys["ES256"], "ES256").look_up(token) == Identity("alice", 7)
+
+
 def test_cache_of_verified_tokens_is_bounded(keys: dict[str, Keys]) -> None:
     tokens = _tokens(keys["HS256"], "HS256")
     issued = [tokens.issue("", "", "alice", revision) for revision in range(1, 1003)]
@@ -159,14 +167,17 @@ def test_cache_of_verified_tokens_is_bounded(keys: dict[str, Keys]) -> None:
         ("jwt,sign-method=RS256,priv-key=es", "key type does not match RS256"),
         ("jwt,sign-method=ES384,priv-key=es", "secp384r1"),
         ("jwt,sign-method=ES256,priv-key=es,pub-key=other", "don't match"),
-        ("jwt,sign-method=ES256,priv-key=junk", "cannot be read"),
-        ("jwt,sign-method=ES256,pub-key=junk", "cannot be read"),
+        ("jwt,sign-method=ES256,priv-key=junk", "junk: no line starts with -----BEGIN"),
+        ("jwt,sign-method=ES256,priv-key=empty,pub-key=other", "empty: the file is empty"),
+        ("jwt,sign-method=HS256,priv-key=empty", "empty is empty"),
+        ("jwt,sign-method=ES256,pub-key=es", "es: the file has only PRIVATE KEY"),
+        ("jwt,sign-method=ES256,pub-key=junk", "no public key found in junk"),
         ("jwt,sign-method=ES256,priv-key=es,color=red", "invalid auth options"),
         ("jwt,sign-method=ES256,priv-key=es,ttl=soon", "soon"),
     ],
 )
 def test_invalid_option_is_rejected_at_startup(keys: dict[str, Keys], text: str, words: str) -> None:
-    files = {"es": keys["ES256"][1], "other": keys["ES384"][0], "junk": b"junk", "k": b"secret"}
+    files = {"es": keys["ES256"][1], "other": keys["ES384"][0], "junk": b"junk", "k": b"secret", "empty": b""}
     kind, options = parse_options(text)
     assert kind == "jwt"
     with pytest.raises(ValueError, match=words):
