@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 #: Even a slow member serves this many calls per second, so it can finish a full window within the timeout.
 CALLS_PER_SECOND: Final = 200
 CALLS_MAX: Final = 1024
-#: One of this many streams is left to the calls without a window, such as batches of commands.
+#: One of this many streams is left to the calls without a window, such as batches of commands. Urgent methods
+#: may take half of these streams, because slow calls can hold all others for longer than a lease lasts.
 _STREAMS_PER_SPARE: Final = 8
 #: Calls wait only if at least one of this many streams will soon be free.
 _STREAMS_PER_SHORT_CALL: Final = 4
@@ -76,9 +77,10 @@ class _Streams:
         self.kept = 0  # by watches
         self.turns: dict[CallWindow, None] = {}  # the windows that may have waiting calls, next one first
 
-    def is_full(self) -> bool:
+    def is_full(self, is_urgent: bool) -> bool:
         limit = self._streams_max()
-        if self.used + self.kept < limit - limit // _STREAMS_PER_SPARE:
+        spare = limit // _STREAMS_PER_SPARE
+        if self.used + self.kept < limit - spare + (spare // 2 if is_urgent else 0):
             return False
         return self.used >= max(1, limit // _STREAMS_PER_SHORT_CALL)
 
@@ -88,11 +90,10 @@ class _Streams:
 
     def admit_waiting(self) -> None:
         """Pass the free streams to waiting calls. Urgent methods go first, and the others take turns."""
-        while not self.is_full():
-            candidates = [window for window in self.turns if window._free_places]
-            if not candidates:
-                return
+        while candidates := [window for window in self.turns if window._free_places]:
             window = max(candidates, key=lambda window: window._is_urgent)  # the first among equals
+            if self.is_full(window._is_urgent):
+                return
             del self.turns[window]
             if window._waiting:
                 window._admit_next()
@@ -112,7 +113,7 @@ class CallWindow:
 
     def try_enter(self) -> bool:
         """Count a call if the limit allows that, and return whether it does."""
-        if not self._free_places or self._streams.is_full():
+        if not self._free_places or self._streams.is_full(self._is_urgent):
             return False
         self._free_places -= 1
         self._streams.used += 1

@@ -336,9 +336,21 @@ def test_calls_beyond_the_stream_limit_wait_on_their_connection(streams: int) ->
                 nursery.start_soon(call)
         assert client.current_connection is connection
         assert len(finished) == 50
-        assert finished[-1] == "put"  # the renewals have overtaken them
+        assert "renewal" not in finished[streams + 10 :]  # they have overtaken all waiting puts
 
     with_client(test, max_concurrent_streams=streams)
+
+
+def test_renewal_does_not_wait_for_the_streams_of_slow_calls() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        lease = await client.lease_grant(60)
+        slow_calls = client.connector.windows.of("/etcdserverpb.KV/Range", client.request_timeout)
+        while slow_calls.try_enter():  # none of them ends
+            pass
+        assert await client.lease_keep_alive_once(lease.id) == 60
+        await client.lease_revoke(lease.id)
+
+    with_client(test, max_concurrent_streams=100)
 
 
 def test_calls_and_watches_share_the_streams_of_one_connection() -> None:
