@@ -11,8 +11,8 @@ _SEPARATOR: Final = re.compile(r"[,\n]")
 _MESSAGE_LENGTH_MAX: Final = 8192  # Fixed: only decides what is shown.
 #: Each matches the text before a credential as its first group, and then the credential.
 _CREDENTIALS: Final = (
-    re.compile(r"(//[^/:@\s]*:)\S*(?=@)"),  # http://name:password@host
-    re.compile(r"((?:^|[\s\"'=,])[\w.-]+:)(?!//)[^\s,]*(?=@)"),  # name:password@host
+    re.compile(r"(//[^/:\s]*:)(?:\S*|[^\"'@]*)(?=@)"),  # http://name:password@host, also with spaces
+    re.compile(r"((?:^|[\s\"'=,])[\w.@+-]*:)(?!//)[^\s,]*(?=@)"),  # name:password@host
     re.compile(r"(-(?:password|secret|jwt-token)=|-user=[^:\s]*:).+", re.DOTALL),  # a misspelled flag
     re.compile(r"(?<![/\w])()[0-9a-fA-F]{64}(?![/\w])"),  # a cluster's secret, but no part of a path
 )
