@@ -38,6 +38,22 @@ async def connected(methods: Methods | None = None, **options: object) -> AsyncI
         yield client
 
 
+@asynccontextmanager
+async def connected_with_tls(server: ClientServer) -> AsyncIterator[Client]:
+    """Connect so that the server takes the connection for one with TLS."""
+
+    async def serve(listener: Listener) -> None:
+        await server.serve(Secure(await listener.accept()))
+
+    with closing(await server.world.net.listen("127.0.0.1", 0)) as listener:
+        async with (
+            in_background(server.run),
+            in_background(partial(serve, listener)),
+            raw_client(listener.address) as client,
+        ):
+            yield client
+
+
 async def begin(
     client: Client, method: str, path: str, *headers: tuple[str, str], body: bytes | None = b""
 ) -> int:
@@ -122,6 +138,31 @@ async def test_host_whitelist_applies_to_the_authority() -> None:
             assert (await response(client, await begin(client, "GET", "/version", *headers)))[0] == status
 
 
+async def test_every_authority_is_allowed_with_tls() -> None:
+    world = real_world("n1", log_level="error", environment={})
+    methods = Methods()
+    handler = make_http1_handler(http_replica(), MemberConfig(host_whitelist=("listed",)), methods)
+    async with connected_with_tls(ClientServer(world, methods, handler)) as client:
+        assert (await response(client, await begin(client, "GET", "/version")))[0] == "200"
+
+
+@pytest.mark.parametrize(("origin", "status"), [("http://test", "200"), ("http://other", "403")])
+async def test_origin_must_match_the_authority(origin: str, status: str) -> None:
+    methods = Methods()
+    async with connected(methods, reject_cross_origin=True) as client:
+        stream = await begin(client, "POST", "/v3/kv/range", ("origin", origin), body=b"{}")
+        assert (await response(client, stream))[0] == status
+        assert bool(methods.seen) == (status == "200")
+
+
+@pytest.mark.costly
+async def test_body_beyond_the_limit_is_rejected() -> None:
+    async with connected() as client:
+        stream = await begin(client, "POST", "/v3/kv/range", body=None)
+        await client.upload(stream, bytes((4 << 20) + 1), end=False)
+        assert await response(client, stream) == ("413", b"http: request body too large\n")
+
+
 @pytest.mark.parametrize("name", [":method", ":path", ":authority", "other"])
 async def test_line_break_in_a_field_resets_the_stream(name: str) -> None:
     async with connected() as client:
@@ -172,26 +213,16 @@ async def test_grpc_is_rejected_on_an_early_connection_until_the_member_has_caug
     gate = StartupGate(world.clock, replica)
     methods = Methods()
     handler = make_http1_handler(replica, MemberConfig(), methods, gate=gate)
-    server = ClientServer(world, methods, handler, gate=gate)
-
-    async def serve(listener: Listener) -> None:
-        await server.serve(Secure(await listener.accept()))
-
-    with closing(await world.net.listen("127.0.0.1", 0)) as listener:
-        async with (
-            in_background(server.run),
-            in_background(partial(serve, listener)),
-            raw_client(listener.address) as client,
-        ):
-            assert (await response(client, await begin(client, "GET", "/version")))[0] == "200"
-            early = await client.begin(RANGE, message=b"")
-            await client.until(lambda: early in client.resets)
-            assert (client.resets[early], methods.seen) == (ErrorCode.REFUSED_STREAM, [])
-            replica.machine.members.load(members, [])
-            for callback in replica.on_applied:
-                callback()
-            await trio.testing.wait_all_tasks_blocked()
-            assert (await client.finish(await client.begin(RANGE, message=b"")))[0] == "0"
+    async with connected_with_tls(ClientServer(world, methods, handler, gate=gate)) as client:
+        assert (await response(client, await begin(client, "GET", "/version")))[0] == "200"
+        early = await client.begin(RANGE, message=b"")
+        await client.until(lambda: early in client.resets)
+        assert (client.resets[early], methods.seen) == (ErrorCode.REFUSED_STREAM, [])
+        replica.machine.members.load(members, [])
+        for callback in replica.on_applied:
+            callback()
+        await trio.testing.wait_all_tasks_blocked()
+        assert (await client.finish(await client.begin(RANGE, message=b"")))[0] == "0"
 
 
 async def test_port_without_an_http_handler_rejects_other_requests() -> None:
