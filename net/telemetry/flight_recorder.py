@@ -3,6 +3,7 @@
 Every step that changes state is recorded, which covers minutes in a quiet cluster. Under load, each 0.5 s
 period is recorded until its budget is spent; after that only role and term changes are kept. A step with
 sequence 0 marks the start of the recording or the end of a gap, and its effects summarize the state there.
+Old steps are dropped only up to one that has such a summary, so the recording always starts with the state.
 Only the last few heartbeats are kept. Large values are truncated to bound memory, so the recording cannot be
 replayed through the core. Most recordings are never read, so a step with little data is truncated only then.
 """
@@ -58,6 +59,8 @@ _RETAINED_BYTES_MAX: Final = 4 << 10
 _ENTRY_OVERHEAD_BYTES: Final = 100
 #: A summary of the state has at most this many entries from the end of the log.
 _LAST_ENTRIES: Final = 8
+#: A full recording can start at this many steps, each of which has a summary of the state before it.
+_STARTING_POINTS: Final = 30
 #: A summary is marked by the sequence 0. Heartbeats are not numbered, and only need a different one.
 _SUMMARY_SEQUENCE: Final = 0
 _HEARTBEAT_SEQUENCE: Final = 1
@@ -73,6 +76,12 @@ class _Record:
     #: The share of ``ENTRIES_MAX`` that the step takes.
     cost: int
     is_truncated: bool = False
+    #: The summary of the state before the step. It is shown only once all earlier steps have been dropped.
+    summary: Step | None = None
+
+    @property
+    def can_be_first(self) -> bool:
+        return self.summary is not None or self.step.sequence == _SUMMARY_SEQUENCE
 
     def truncate(self) -> None:
         if not self.is_truncated:
@@ -108,6 +117,8 @@ class FlightRecorder:
         for record in self._recorded:
             record.truncate()
         steps = [record.step for record in self._recorded]
+        if self._recorded and self._recorded[0].summary is not None:
+            steps.insert(0, self._recorded[0].summary)
         return sorted([*steps, *heartbeats], key=lambda step: step.time_ns)
 
     def _step(self, event: Any, effects: Any, state: Any) -> None:
@@ -148,30 +159,36 @@ class FlightRecorder:
             self._budget_left = 0
             return
         self._budget_left -= cost
-        self._end_gap(self._previous_state or state)
-        self._record(self._make_step(event, effects, state, self.count + 1), cost)
+        before = self._previous_state or state
+        self._end_gap(before)
+        record = _Record(self._make_step(event, effects, state, self.count + 1), cost)
+        if self.count % (STEPS_MAX // _STARTING_POINTS) == 0:
+            summary = _truncate_effects(_summary(before))
+            time_ns = record.step.time_ns
+            record.summary = step_of(state.config.node_id, _SUMMARY_SEQUENCE, time_ns, Tick(), summary, b"")
+        self._record(record)
 
     def _end_gap(self, state: RaftState) -> None:
         """Record a state summary if steps were skipped."""
         if self._has_gap:
             self._has_gap = False
             summary = self._make_step(Tick(), _summary(state), state, _SUMMARY_SEQUENCE)
-            self._record(summary, cost=_LAST_ENTRIES)
+            self._record(_Record(summary, cost=_LAST_ENTRIES))
 
     def _make_step(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
         time_ns = int(self._clock.wall() * 1e9)
         return step_of(state.config.node_id, sequence, time_ns, event, effects, b"")
 
-    def _record(self, step: Step, cost: int) -> None:
+    def _record(self, record: _Record) -> None:
         """Append a step, and drop the oldest ones beyond ``STEPS_MAX`` and ``ENTRIES_MAX``."""
         self.count += 1
-        record = _Record(step, cost)
-        if _retained_bytes(step) > _RETAINED_BYTES_MAX:
+        if _retained_bytes(record.step) > _RETAINED_BYTES_MAX:
             record.truncate()
-        self._recorded.append(record)
-        self._cost += cost
-        while len(self._recorded) > STEPS_MAX or self._cost > ENTRIES_MAX:
-            self._cost -= self._recorded.popleft().cost
+        recorded = self._recorded
+        recorded.append(record)
+        self._cost += record.cost
+        while len(recorded) >= STEPS_MAX or self._cost > ENTRIES_MAX or not recorded[0].can_be_first:
+            self._cost -= recorded.popleft().cost
 
 
 def is_heartbeat(event: Event, effects: Effects) -> bool:

@@ -62,31 +62,33 @@ class _MemberRecording:
     def __init__(self) -> None:
         #: The member's count of recorded steps in its last response; -1 before the first one.
         self.count = -1
-        self.steps: list[Step] = []
+        #: The steps before each interruption, and then the latest ones. Each list starts with a summary of
+        #: the member's state, so it is retained or dropped as a whole.
+        self._parts: list[list[Step]] = []
         #: The time of the first of the failed requests since the last response, in ns.
         self.unreachable_since: int | None = None
-        #: The time of the last step before each interruption of ``steps``, in ns.
-        self.interruptions: list[int] = []
+
+    @property
+    def steps(self) -> list[Step]:
+        return [step for part in self._parts for step in part]
 
     def merge(self, recording: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording that was requested at ``sent_ns`` and has arrived at ``now_ns``.
 
-        Its steps replace the cached ones, except for those that are older than its first step.
+        Its steps replace the cached ones, except for those before an interruption.
         """
         self.unreachable_since = None
-        if recording.steps is None:
+        if not recording.steps:
             return
         skew_ns = _clock_skew_ns(recording, sent_ns, now_ns)
         new_steps = [
             msgspec.structs.replace(step, time_ns=step.time_ns - skew_ns) for step in recording.steps
         ]
-        older_steps = [step for step in self.steps if not new_steps or step.time_ns < new_steps[0].time_ns]
         # The recordings do not overlap if the member has restarted, or has discarded the steps in between.
-        has_overlap = len(older_steps) < len(self.steps)
-        if new_steps and older_steps and not has_overlap:
-            self.interruptions.append(older_steps[-1].time_ns)
-        self.steps = [*older_steps, *new_steps][-STEPS_MAX:]
-        self.interruptions = [time_ns for time_ns in self.interruptions if time_ns >= self.steps[0].time_ns]
+        self._parts = [part for part in self._parts if part[-1].time_ns < new_steps[0].time_ns]
+        self._parts.append(new_steps)
+        while sum(map(len, self._parts[1:])) > STEPS_MAX // 2:
+            del self._parts[0]
         self.count = recording.count
 
     def mark(self) -> str:
@@ -95,11 +97,11 @@ class _MemberRecording:
 
     def notes(self, member_id: int, name: str, first_ns: int | None) -> Iterator[Note]:
         """Yield notes about the missing steps. ``first_ns`` starts the trace; None if it has no steps."""
-        for time_ns in self.interruptions:
-            yield Note(member_id, time_ns, "crash", _RECORDING_ENDS, (name,))
+        for part in self._parts[:-1]:
+            yield Note(member_id, part[-1].time_ns, "crash", _RECORDING_ENDS, (name,))
         if self.unreachable_since is None:
             return
-        last_ns = self.steps[-1].time_ns if self.steps else first_ns
+        last_ns = self._parts[-1][-1].time_ns if self._parts else first_ns
         if last_ns is not None:
             yield Note(member_id, last_ns, "crash", _RECORDING_ENDS, (name,))
         yield Note(member_id, self.unreachable_since, "crash", _UNREACHABLE, (name,))

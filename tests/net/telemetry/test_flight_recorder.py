@@ -129,3 +129,17 @@ def test_sender_and_receiver_record_identical_messages(lives: dict[int, list[Row
         if isinstance(step.event, Receive) and not is_heartbeat(step.event, step.effects)
     ]
     assert received and [message for message in received if message not in sent] == []
+
+
+def test_recording_starts_with_a_summary_after_its_oldest_steps_are_dropped(
+    lives: dict[int, list[Row]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recording, "STEPS_MAX", 90)
+    state = max(lives.values(), key=len)[-1][2]
+    write: Row = (Propose((b"x",)), Effects(entries=(Entry(1, 1, b"x"),)), state)
+    period: list[Row] = [write, *[(Tick(), NO_EFFECTS, state)] * recording.PERIOD_TICKS]
+    for periods in range(88, 96):
+        first, *others = record(period * periods).steps()
+        assert first.effects.soft_state == SoftState(state.role, state.leader_id, state.current_term)  # type: ignore[arg-type]
+        assert 85 <= len(others) < 90
+        assert all(step.sequence for step in others)  # a further summary would claim a gap
