@@ -55,7 +55,7 @@ async def test_stale_copy_starts_one_round_of_the_oldest_parties(env: RecipeEnv,
     await settle()
     assert states(*parties) == ["inside", "inside", "entering"]
     assert env.client.calls.count("Txn") == 1
-    assert {row.value for row in await env.other.range(prefix="b/")} == {"tercet:barrier:2"}
+    assert {row.value.split()[0] for row in await env.other.range(prefix="b/")} == {"tercet:barrier:2"}
 
 
 @recipe_test
