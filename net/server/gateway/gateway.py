@@ -99,6 +99,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/election/observe": _ELECTION + "Observe",
     "/election/resign": _ELECTION + "Resign",
     "/machine/call": "/tercetpb.Machines/Call",
+    "/machine/call-many": "/tercetpb.Machines/CallMany",
     "/machine/events": "/tercetpb.Machines/Events",
     "/machine/subscription": "/tercetpb.Machines/Subscription",
     "/machine/session": "/tercetpb.Machines/OpenSession",

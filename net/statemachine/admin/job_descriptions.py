@@ -75,7 +75,21 @@ def describe_job(table: StoredJobs, key: Any, item: rpc.InspectedItem, time: Tim
         blocker=blocker,
         postponements=status.postponements,
         runs_again=status.runs_again,
+        not_before_unix_ms=_unix_ms(_earliest_start(table, status, time)),
+        is_group_paused=bool(status.group) and table.groups[status.group].is_paused,
     )
+
+
+def _earliest_start(table: StoredJobs, status: JobStatus, time: Time) -> float:
+    """Return the Unix time before which a delay or a rate keeps a job from starting; 0 if none does."""
+    if status.waits_for in (None, "space"):
+        return 0
+    times = [status.since] if status.state == "scheduled" else []
+    group = table.groups[status.group] if status.group else GroupRow()
+    for next_start in (table.header[0].next_start, group.next_start):
+        if next_start is not None and next_start + table.clock_offset > time.elapsed:
+            times.append(next_start + table.clock_offset - time.shift)
+    return max(times, default=0)
 
 
 def _explain(table: StoredJobs, status: JobStatus, blocker: str, time: Time) -> str:
