@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import groupby
+from itertools import accumulate, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -318,29 +318,34 @@ def _wrong_events(watch: Watch, expected: list[Change], reference: _Reference) -
 
 
 def _missing_events(watch: Watch, expected: list[Change]) -> Iterator[_Violation]:
-    """Yield the expected changes that the watch did not deliver, unless the search only guessed them."""
+    """Yield the expected changes that the watch did not deliver, unless the search only guessed them.
+
+    Each violation names the first response that has passed the change, because the story ends there.
+    """
     revisions = covered_revisions(watch)
-    last_covered = revisions.stop - 1
+    covered_so_far = list(accumulate(map(covered_revision, watch.batches), max))
     delivered = {(event.kv.mod_revision, event.kv.key) for batch in watch.batches for event in batch.events}
-    last_delivered = max((revision for revision, _ in delivered), default=0)
     for change in expected:
         key = change.key
         revision = change.revision
         if (revision, key) in delivered or change.guessed:
             continue
+        passing = watch.batches[bisect_left(covered_so_far, revision)]
         if change.after is None and revision == revisions.start:
             # Some etcd versions have this bug. Its own name lets ``campaign.known_issues`` recognize it.
             guarantee = "reliable start"
             text = f"the deletion of {key!r} at revision {revision}, its start revision, is missing"
             seen = "no such event"
-        elif revision > last_delivered:  # only a progress notification covers it
+        elif not passing.events:
             guarantee = "bookmarkable"
-            text = _premature_progress(last_covered, key, revision, "never arrived")
-            seen = f"no such event, but progress up to revision {last_covered}"
+            text = _premature_progress(passing.revision, key, revision, "never arrived")
+            seen = f"no such event, but progress up to revision {passing.revision}"
         else:
             guarantee = "reliable"
-            text = f"{key!r} at revision {revision} is missing, but revision {last_delivered} was delivered"
-            seen = f"no such event, but one of revision {last_delivered}"
+            passed = (event.kv.mod_revision for event in passing.events)
+            following = min(number for number in passed if number >= revision)
+            text = f"{key!r} at revision {revision} is missing, but revision {following} was delivered"
+            seen = f"no such event, but one of revision {following}"
         yield _Violation(guarantee, text, revision, key, change, f"an event for {_describe(change)}", seen)
 
 

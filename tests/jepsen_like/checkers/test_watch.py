@@ -100,6 +100,14 @@ def test_violated_guarantee_is_named(promise: str, received: tuple[WatchBatch, .
     assert promise in reason or "revision" in reason
 
 
+def test_missing_event_names_the_first_response_that_has_passed_it() -> None:
+    later = (WatchBatch(200, 6, EVENTS[3:]), WatchBatch(201, 6))
+    after_event = check(watch(*batches(EVENTS[0], EVENTS[2]), *later))
+    assert after_event.endswith("'a' at revision 3 is missing, but revision 5 was delivered")
+    after_progress = check(watch(*batches(EVENTS[0]), WatchBatch(150, 4), *later))
+    assert "progress notification for revision 4, 'a' at revision 3 was still undelivered" in after_progress
+
+
 def test_premature_progress_has_one_cause_for_late_and_lost_events() -> None:
     late = check(watch(WatchBatch(90, 5), *batches(*EVENTS)))
     never = check(watch(WatchBatch(90, 5)))
@@ -361,4 +369,4 @@ def test_counterexample_has_only_the_events_that_matter(name: str) -> None:
     )
     found = check_history(History(puts, (watch(*received, prev_kv=False),)))
     assert found.property == name and found.watch is not None
-    assert len(found.watch.batches) == 2 and len(found.core) == 1
+    assert len(found.watch.batches) == (1 if name == "reliable" else 2) and len(found.core) == 1
