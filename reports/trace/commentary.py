@@ -25,9 +25,9 @@ from tercet.core.raft import (
     SnapshotRequest,
     VoteReply,
     leader_lease,
-    quorum,
 )
 from tercet.core.raft.read_index import leader_is_ready
+from tercet.core.raft.state import Leadership
 from tercet.core.trace import Step
 
 from ..i18n import Phrase
@@ -57,26 +57,49 @@ def request_handling(step: Step, before: RaftState, after: RaftState, name: Name
             last_round = after.leadership.reads[-1].round
             yield "the read waits until a quorum has responded to heartbeat round {0}", last_round
     elif isinstance(message, HeartbeatReply) and message.context and before.leadership.reads:
-        if is_confirmed and message.sender in before.configuration.learners:
-            yield (
-                "counts the learner {0} like a voter, although no quorum has responded",
-                name(message.sender),
-            )
-        elif is_confirmed:
-            yield "a quorum, which includes the leader, has now confirmed its leadership"
+        if is_confirmed:
+            yield _confirmation(step.node, message, before.leadership, after, name)
         else:
             yield "the read still waits for a quorum"
     for reply in replies:
         yield "sends read index {0} to {1}", reply.read_index, name(reply.to)
 
 
+def _is_quorum(members: Collection[int], state: RaftState) -> bool:
+    """Return whether ``members`` include a majority of each group of voters.
+
+    The core's own count cannot decide this, because a disabled rule replaces it.
+    """
+    groups = (state.configuration.voters, state.configuration.outgoing)
+    return all(2 * len(set(group) & set(members)) > len(group) for group in groups if group)
+
+
+def _acknowledgers(leader: int, leadership: Leadership, heartbeat_round: int) -> list[int]:
+    """Return the leader, and the members that have responded to this round or a later one."""
+    return [leader, *(peer.node_id for peer in leadership.progress if peer.acked_round >= heartbeat_round)]
+
+
+def _confirmation(
+    leader: int, reply: HeartbeatReply, before: Leadership, after: RaftState, name: Name
+) -> Phrase:
+    """Return whether it was a quorum whose responses, up to ``reply``, have let reads proceed."""
+    assert after.leadership is not None
+    released_rounds = [read.round for read in before.reads if read not in after.leadership.reads]
+    newest_round = max(released_rounds, default=reply.context)
+    if _is_quorum(_acknowledgers(leader, after.leadership, newest_round), after):
+        return "a quorum, which includes the leader, has now confirmed its leadership"
+    if reply.sender in after.configuration.learners:
+        return "counts the learner {0} like a voter, although no quorum has responded", name(reply.sender)
+    return "accepts these responses, although no quorum has confirmed its leadership"
+
+
 def _why_no_round(step: Step, leader: RaftState, name: Name) -> Phrase:
     """Return why a leader has confirmed a read in the step in which the read has arrived."""
-    if quorum.vote_result(leader.configuration, (step.node,)) == quorum.VoteResult.WON:
+    if _is_quorum((step.node,), leader):
         return "needs no heartbeat round, because it is a quorum by itself"
     if isinstance(step.event, Receive) and step.event.message.term == leader.current_term:
         sender = step.event.message.sender
-        if quorum.vote_result(leader.configuration, (step.node, sender)) == quorum.VoteResult.WON:
+        if _is_quorum((step.node, sender), leader):
             return (
                 "needs no heartbeat round: the request shows that {0} was still in term {1}, and {0} and {2} "
                 "are a quorum",
@@ -119,7 +142,7 @@ def counts(step: Step, before: RaftState, after: RaftState, name: Name) -> Itera
         stored = [peer.node_id for peer in peers if peer.match_index >= reply.match_index]
         yield "acknowledgments of entry {0}: {1}", reply.match_index, _share_of_voters(stored, after, name)
     elif isinstance(reply, HeartbeatReply) and reply.context:
-        confirmed = [step.node, *(peer.node_id for peer in peers if peer.acked_round >= reply.context)]
+        confirmed = _acknowledgers(step.node, after.leadership, reply.context)
         yield "acknowledgments of round {0}: {1}", reply.context, _share_of_voters(confirmed, after, name)
         lease = after.leadership.lease
         if lease is not None and leader_lease.valid(after):

@@ -310,8 +310,8 @@ stages:
         deliver 4->1
         deliver 5->1
     caption:
-      en: With a rule disabled, any three of the five members are a quorum, so the new voters suffice here too. n1 returns the stale value x=1.
-      zh: 禁用一条规则后，五个成员中的任意三个都构成多数派，所以这里同样只需要新的投票成员。n1 返回过期的值 x=1。
+      en: With a rule disabled, n1 accepts any three of the five members, so the new voters suffice here too. They are no quorum, which also needs two old voters. n1 returns the stale value x=1.
+      zh: 禁用一条规则后，n1 接受五个成员中任意三个的确认，所以这里同样只需要新的投票成员。但它们不构成联合配置的多数派，那还需要两个旧投票成员。n1 返回过期的值 x=1。
     expect: "broken: read linearizability: member"
     because: joint quorum
   - chapter: {en: "6. With the rule", zh: "6. 启用规则"}

@@ -155,6 +155,29 @@ def test_same_run_repeats_every_event_of_an_earlier_run(name: str) -> None:
         earlier.append(events)
 
 
+# -- quorums --------------------------------------------------------------------------------------------
+
+CLAIM = "a quorum, which includes the leader, has now confirmed its leadership"
+DENIAL = "accepts these responses, although no quorum has confirmed its leadership"
+
+
+def test_step_reports_a_quorum_exactly_if_each_group_of_voters_has_a_majority() -> None:
+    plays = [*map(play_of, COURSE)]
+    for rule in ("joint quorum", "only voters confirm the leader"):
+        plays.append(rule_play(rule, is_enabled=False).play)
+    claims = set()
+    for step in (step for play in plays for step in play.view.steps):
+        text = "\n".join(map(render_phrase, step.details))
+        acknowledgments = re.search("acknowledgments of round .*", text)
+        if acknowledgments and "can serve" in text:
+            shares = re.findall(r"(\d+) of (\d+) \(", acknowledgments[0])
+            assert (CLAIM in text) == all(2 * int(count) > int(voters) for count, voters in shares), text
+            claims.add(CLAIM in text)
+    assert claims == {False, True}
+    assert any(DENIAL in step.details for step in play_of("shipped-bugs").view.steps)
+    assert render_phrase(DENIAL, "zh") != DENIAL
+
+
 # -- time -----------------------------------------------------------------------------------------------
 
 
