@@ -7,6 +7,7 @@ opened offline.
 An embedding page can call two functions on the frame's window. ``tercet.go("#123")`` jumps to step 123.
 ``tercet.show(view)`` replaces the view with a newer one: ``view`` is the result of ``view_of`` as JSON, for
 the same members. A cursor at the last step moves to the new last step; any other stays at its event.
+A key in the frame does not reach that page, so Escape posts the message "close-player" to it.
 """
 
 from __future__ import annotations

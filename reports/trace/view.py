@@ -468,11 +468,10 @@ class _ViewBuilder:
         return tuple(node.index for node in crashed)
 
     def _forget_cluster(self) -> None:
-        """Forget the members' states, so that the starts of a new cluster do not appear to lose them."""
+        """Forget the members' states, as the player does. The starts of a new cluster then lose nothing."""
         self.highest_commit_index = 0
         self.responses = ClientResponses()
-        for node in self.nodes.values():
-            node.state = None
+        self.nodes = {node_id: _MemberState(node.index, node_id) for node_id, node in self.nodes.items()}
 
     def _disable_only(self, rules: tuple[str, ...]) -> None:
         """Disable these rules of the core and enable all others, so that the replay matches the recording."""

@@ -18,6 +18,8 @@ export class Board {
     this.ring = new Ring(element(section, "div", { class: "diagram" }), this.timeline, onSelect);
     this.logs = element(section, "div", { class: "logs" });
     this.drawnStep = null;
+    /** Whether long logs take further lines, instead of omitting their early entries. */
+    this.showsWholeLogs = false;
   }
 
   setHeading(text) {
@@ -30,7 +32,7 @@ export class Board {
     const states = this.timeline.statesAt(step);
     this.section.classList.toggle("violated", this.timeline.violationAt(step) >= 0);
     // The logs come first, because the ring gets the height that they leave.
-    drawLogs(this.logs, this.timeline, states, step);
+    drawLogs(this.logs, this.timeline, states, step, this.showsWholeLogs);
     this.ring.draw(states, step);
     this.section.classList.remove("moving");
     this.drawnStep = step;

@@ -20,8 +20,19 @@ function statusText(status) {
   return status === "ok" ? translate("done") : translate("no response");
 }
 
-/** Return a free box next to a member and outside the ring, or else at the edge, or else undefined. */
-function findBox(layout, place, width, height) {
+/** Return the texts of a client's box, their size, and the place of its member. */
+function contentOf([member, request, status], layout) {
+  return {
+    lines: (request ? ["client", request, statusText(status)] : ["client"]).map(translate),
+    fontSize: Math.max(10, 0.92 * layout.fontSize),
+    place: layout.places[member] ?? layout.places.find(Boolean),
+  };
+}
+
+/** Return the possible boxes, best first: next to the member and outside the ring, and then at the edge. */
+function possibleBoxes({ lines, fontSize, place }, layout) {
+  const width = Math.max(...lines.map((line) => textWidth(line, fontSize))) + fontSize;
+  const height = (1.3 * lines.length + 0.8) * fontSize;
   const distance = layout.extent + ARROW_LENGTH;
   const isOnRight = place.x > layout.width / 2 + 1;
   const edgeX = isOnRight ? layout.width - width - MARGIN : MARGIN;
@@ -30,10 +41,20 @@ function findBox(layout, place, width, height) {
     { x: besideX, y: place.y - height / 2 },
     { x: besideX, y: place.hasLabelsAbove ? MARGIN : place.y },
     { x: edgeX, y: Math.min(place.y + distance, layout.height - height - MARGIN) },
+    { x: edgeX, y: (layout.height - height) / 2 },
     { x: edgeX, y: MARGIN },
   ];
-  const boxes = positions.map((position) => ({ ...position, width, height }));
-  return boxes.find((box) => layout.isFree(box, layout.occupiedBoxes()));
+  return positions.map((position) => ({ ...position, width, height }));
+}
+
+function firstFree(boxes, layout) {
+  const occupied = layout.occupiedBoxes();
+  return boxes.find((box) => layout.isFree(box, occupied));
+}
+
+/** Return whether the box of a `StepView.client` can be drawn without covering a member. */
+export function hasRoomForClient(client, layout) {
+  return Boolean(firstFree(possibleBoxes(contentOf(client, layout), layout), layout));
 }
 
 function drawArrow(group, box, place, extent, status) {
@@ -51,23 +72,19 @@ function drawArrow(group, box, place, extent, status) {
 }
 
 /**
- * Draw the client into an empty group, if there is space. Return the boxes that it occupies.
+ * Draw the client into an empty group. Return the boxes that it occupies.
  * @param {[number, Phrase, string] | []} client As `StepView.client`; empty if it is idle.
  */
-export function drawClient(group, [member, request, status = "idle"], layout) {
-  const { places } = layout;
-  const fontSize = Math.max(10, 0.92 * layout.fontSize);
-  const lines = (request ? ["client", request, statusText(status)] : ["client"]).map(translate);
-  const width = Math.max(...lines.map((line) => textWidth(line, fontSize))) + fontSize;
-  const place = places[member] ?? places.find(Boolean);
-  const box = findBox(layout, place, width, (1.3 * lines.length + 0.8) * fontSize);
-  if (!box) {
-    return [];
-  }
+export function drawClient(group, client, layout) {
+  const [, , status = "idle"] = client;
+  const content = contentOf(client, layout);
+  const { lines, fontSize, place } = content;
+  const boxes = possibleBoxes(content, layout);
+  const box = firstFree(boxes, layout) ?? boxes.at(-1);
   setAttributes(group, { class: `client-box ${status}`, "font-size": fontSize });
   element(group, "rect", { ...box, rx: 6 });
   lines.forEach((line, row) => {
-    element(group, "text", { x: box.x + width / 2, y: box.y + (1.4 + 1.3 * row) * fontSize }, line);
+    element(group, "text", { x: box.x + box.width / 2, y: box.y + (1.4 + 1.3 * row) * fontSize }, line);
   });
   if (status === "waiting" || hasResponse(status)) {
     drawArrow(group, box, place, layout.extent, status);

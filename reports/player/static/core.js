@@ -12,6 +12,15 @@ import { page } from "./page.js";
 let loading = null;
 let isLoaded = false;
 
+/** Whether the page has a server or a bundle that runs the core. */
+export const hasCore = Boolean(page.what_if_url || page.core || byId("core"));
+
+export function missingCoreText() {
+  return translate(
+    "This page does not include the Raft core. To run what-if branches, open it with tercet or export it with --core.",
+  );
+}
+
 /** Return the text to show while a request is pending. */
 export function waitingText() {
   return page.what_if_url || isLoaded
@@ -94,11 +103,7 @@ async function startWorker() {
   } else if (page.core) {
     await loadScript(page.core);
   } else {
-    throw new Error(
-      translate(
-        "This page does not include the Raft core. To run what-if branches, open it with tercet or export it with --core.",
-      ),
-    );
+    throw new Error(missingCoreText());
   }
   const worker = new Worker(import.meta.resolve("player/core_worker.js"), { type: "module" });
   await askWorker(worker, window.tercetCore);

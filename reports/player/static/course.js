@@ -42,4 +42,8 @@ export function drawChapters(play, stops, cursor, onSelect) {
       "aria-label": name,
     });
   });
+  // The start of a name would not identify a chapter. The tooltip has the whole name.
+  for (const narrow of [...box.children].filter((chapter) => chapter.scrollWidth > chapter.clientWidth)) {
+    narrow.textContent = "";
+  }
 }

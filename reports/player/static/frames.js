@@ -11,6 +11,7 @@ export class FrameTimeline extends Timeline {
     const nodes = frames[0].members.map((_, member) => [`n${member + 1}`, member + 1]);
     super({ nodes, steps: [], flights: [] });
     this.steps = frames;
+    this.clients = nodes.map((_, member) => [member, "x=100", "failed"]); // the widest box
   }
 
   statesAt(step) {

@@ -1,15 +1,19 @@
 /** Translation of phrases. `reports/i18n.py` implements the same algorithm. */
 
 import { page } from "./page.js";
+import { loadPreference, storePreference } from "./preferences.js";
 
 const browserLanguage = navigator.language.toLowerCase().startsWith("zh") ? "zh" : "en";
+/** A site has a page for each language, and a choice in one of them must not change the other. */
+const PREFERENCE = `language/${page.language}`;
 
 /** The current language: "en" or "zh". */
-export let language = page.language || browserLanguage;
+export let language = loadPreference(PREFERENCE, ["en", "zh"], page.language || browserLanguage);
 
 /** Switch to the other language. The caller must redraw the page. */
 export function toggleLanguage() {
   language = language === "en" ? "zh" : "en";
+  storePreference(PREFERENCE, language);
 }
 
 /**

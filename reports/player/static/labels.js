@@ -34,6 +34,22 @@ function factClass(name, value) {
   return name === "verdict" || name === "incomplete" ? "bad" : "";
 }
 
+/** Show why the page does not show what its URL names. "" removes the notice. */
+export function drawNotice(phrase) {
+  byId("notice").textContent = translate(phrase);
+}
+
+function keyHints(play) {
+  const hints = [translate("← → step · ↑ ↓ scroll · space play · B black")];
+  if (document.fullscreenEnabled) {
+    hints.push(translate("F full screen"));
+  }
+  if (play.notes) {
+    hints.push(translate("N notes"));
+  }
+  return hints;
+}
+
 /** Label the controls in the footer, and the lanes of the members. */
 export function drawControls(play) {
   byId("back").textContent = translate("◀ back");
@@ -41,7 +57,7 @@ export function drawControls(play) {
   byId("speed-label").firstElementChild.textContent = translate("speed");
   byId("filter-label").firstElementChild.textContent = translate("show");
   byId("all-fields-label").lastElementChild.textContent = translate("show all details");
-  byId("keys").textContent = translate("← → step · space play · B black · F full screen · N notes");
+  byId("keys").textContent = keyHints(play).join(" · ");
   const filters = ["milestones", "state changes", "all messages", "every step"];
   filters.forEach((name, position) => {
     byId("filter").options[position].textContent = translate(name);

@@ -4,6 +4,7 @@
  * @typedef {{x: number, y: number, hasLabelsAbove: boolean}} Place The center of a member's shape.
  */
 
+import { hasRoomForClient } from "./client.js";
 import { boxesMeet, clamp, textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
 import { ROLES } from "./timeline.js";
@@ -49,8 +50,9 @@ export class Layout {
    * @param {number[]} present The members to draw.
    * @param {number} width
    * @param {number} height
+   * @param {Array[]} clients Each `StepView.client` that needs room.
    */
-  constructor(names, present, width, height) {
+  constructor(names, present, width, height, clients) {
     this.width = width;
     this.height = height;
     const labelWidth = longestLabel(names);
@@ -65,8 +67,10 @@ export class Layout {
       this.labelsHeight = 2.9 * this.fontSize;
       /** @type {(Place | undefined)[]} By member; undefined for one that is not drawn. */
       this.places = this.spread(present);
-      const isTooFlat = radius - RADIUS_STEP >= MIN_RADIUS_FOR_TERM && this.hasCoveredLink();
-      if (radius <= MIN_RADIUS || !(isTooFlat || this.hasOverlap())) {
+      const lacksRoom = clients.some((client) => !hasRoomForClient(client, this));
+      const shouldShrink =
+        radius - RADIUS_STEP >= MIN_RADIUS_FOR_TERM && (lacksRoom || this.hasCoveredLink());
+      if (radius <= MIN_RADIUS || !(shouldShrink || this.hasOverlap())) {
         break;
       }
     }

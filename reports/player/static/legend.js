@@ -10,6 +10,8 @@ import { messageClasses } from "./messages.js";
 import { drawLink } from "./ring.js";
 import { initialMemberState, MEMBERSHIP, ROLES } from "./timeline.js";
 
+/** In pixels. It is also in style.css. */
+const SAMPLE_WIDTH = 68;
 const LEFT = { x: -30, y: 0 };
 const RIGHT = { x: 30, y: 0 };
 
@@ -45,11 +47,11 @@ function link(cutDirections) {
 }
 
 function entry(fields) {
-  return (parent) => drawEntry(parent, { index: 3, term: 2, label: "x=1", ...fields });
+  return (parent) => drawEntry(parent, { index: 3, term: 2, label: "x=1", ...fields }, SAMPLE_WIDTH);
 }
 
 function snapshot() {
-  return (parent) => drawSnapshot(parent, 6, 1, 68);
+  return (parent) => drawSnapshot(parent, 6, SAMPLE_WIDTH);
 }
 
 function text(content) {

@@ -2,13 +2,17 @@
 
 import { classes, element } from "./dom.js";
 import { isHidden } from "./fields.js";
-import { clamp } from "./geometry.js";
+import { textWidth } from "./geometry.js";
 import { translate } from "./i18n.js";
+import { arrangeColumns, GAP, spanOf } from "./log_columns.js";
 
 const TERM_HUES = [212, 28, 145, 282, 350, 182, 58, 320];
-/** In pixels: the gap between cells, and the ellipsis before the first one. Both are also in style.css. */
-const GAP = 4;
-const ELLIPSIS_WIDTH = 18;
+/** In pixels: the border and the padding of a cell, and the space between two of its texts. */
+const CELL_FRAME = 11;
+const TIGHT_CELL_FRAME = 5;
+const TEXT_GAP = 5;
+/** The bands that whole logs may take. Beyond that, entries are omitted from them too. */
+const MAX_BANDS = 4;
 
 /** Return the style attribute that gives a cell the colors of its term. */
 function termStyle(term) {
@@ -19,30 +23,88 @@ function termStyle(term) {
   return `--t-line:hsl(${hue} 60% 36%);--t-fill:hsl(${hue} 72% 90%)`;
 }
 
-/** Size the cells so that the ends of the logs fit. Return the first position and the cell width. */
-function fitCells(box, states) {
-  const boxWidth = box.clientWidth;
-  const isNarrow = boxWidth < 560;
-  const hasManyRows = states.length > 3;
-  const narrowNameWidth = hasManyRows ? 96 : 68;
-  const nameWidth = isNarrow ? narrowNameWidth : 118;
-  const minWidth = boxWidth < 420 || states.length > 5 ? 40 : 58;
-  const maxWidth = document.body.classList.contains("failed") ? 150 : 104; // the lab has longer labels
+/**
+ * Return the width that the texts of an entry need. The font sizes are those of style.css.
+ * @param {"tall" | "flat" | "tight"} shape A tall cell has the label below the index and the term, and a flat
+ *   one between them. A tight cell is a tall one that shows the term instead of the label "no-op".
+ */
+function entryWidth({ index, term, label }, shape, rem) {
+  const isEmpty = label === "no-op";
+  if (isEmpty && isHidden("no-op")) {
+    return 0;
+  }
+  const indexWidth = isHidden("index") ? 0 : textWidth(String(index), 0.72 * rem, 400);
+  const termWidth = isHidden("term") ? 0 : textWidth(`t${term}`, 0.72 * rem, 700);
+  if (isEmpty && shape === "tight") {
+    return Math.max(indexWidth, termWidth) + TIGHT_CELL_FRAME;
+  }
+  const headWidth = indexWidth + TEXT_GAP + termWidth;
+  const labelSize = isHidden("index") && isHidden("term") ? 1.1 : 0.8;
+  const labelWidth = textWidth(translate(label), labelSize * rem, 400);
+  if (shape === "flat") {
+    return headWidth + (isEmpty ? 0 : TEXT_GAP + labelWidth) + CELL_FRAME;
+  }
+  const markWidth = shape === "tall" && !isHidden("applied") ? textWidth("✓", 0.72 * rem, 400) : 0;
+  return Math.max(headWidth, labelWidth + markWidth) + CELL_FRAME;
+}
+
+function snapshotWidth(label, rem) {
+  return textWidth(label, 0.8 * rem) + CELL_FRAME;
+}
+
+function remInPixels() {
+  return Number.parseFloat(getComputedStyle(document.documentElement).fontSize);
+}
+
+/** Choose the shape of the cells, and return the bands of columns. */
+function fitColumns(box, moment, showsWholeLogs) {
+  const maxBands = showsWholeLogs ? MAX_BANDS : 1;
+  if (moment.states.filter((state) => state.started).length <= 3) {
+    return columnsOfShape(box, moment, "tall", maxBands);
+  }
+  const bands = columnsOfShape(box, moment, "flat", maxBands);
+  return showsWholeLogs && bands.length > 1 ? columnsOfShape(box, moment, "tight", maxBands) : bands;
+}
+
+/** Give the cells a shape, and the members' names their width. Return the bands for the remaining width. */
+function columnsOfShape(box, { timeline, states, step }, shape, maxBands) {
+  const rem = remInPixels();
+  const started = states.filter((state) => state.started);
+  const isNarrow = box.clientWidth < 560;
+  box.dataset.shape = shape;
+
+  const names = states.map((_, member) => textWidth(timeline.nameOf(member), 0.95 * rem, 700));
+  const summaries = started.map((state) => textWidth(summaryOf(state), 0.76 * rem, 400));
+  const nameWidth = Math.max(...names);
+  const summaryWidth = isHidden("commit") ? 0 : Math.max(0, ...summaries);
+  const needed = shape === "flat" ? nameWidth + 0.4 * rem + summaryWidth : Math.max(nameWidth, summaryWidth);
+  const headingWidth = Math.max(isNarrow ? 0 : 114, Math.ceil(needed) + 2);
+  box.style.setProperty("--member-width", `${headingWidth}px`);
+
+  const widthOfCell = (state, member, position) => {
+    if (position < state.base) {
+      return snapshotWidth(`… ${state.base}`, rem);
+    }
+    if (position >= state.last) {
+      return 0;
+    }
+    return entryWidth({ ...timeline.entryAt(member, position, step), index: position + 1 }, shape, rem);
+  };
+  const widths = [];
+  const widthAt = (position) => {
+    widths[position] ??= Math.max(...states.map((state, member) => widthOfCell(state, member, position)));
+    return Math.ceil(widths[position]);
+  };
   const padding = Number.parseFloat(getComputedStyle(box).paddingLeft);
-  const available = boxWidth - 2 * padding - nameWidth - ELLIPSIS_WIDTH;
-  const maxCells = Math.max(3, Math.floor(available / (minWidth + GAP)));
+  return arrangeColumns(started, widthAt, {
+    bandWidth: box.clientWidth - 2 * padding - headingWidth - GAP,
+    maxBands,
+    maxWidth: 104,
+  });
+}
 
-  const end = Math.max(0, ...states.map((state) => state.last));
-  const compacted = Math.min(end, ...states.map((state) => state.base));
-  // Two cells suffice for the entries that every member has compacted.
-  const first = Math.max(0, end - maxCells, compacted - 2);
-  const cellWidth = clamp(Math.floor(available / Math.max(1, end - first)) - GAP, minWidth, maxWidth);
-
-  box.style.setProperty("--member-width", `${nameWidth - GAP}px`);
-  box.style.setProperty("--cell", `${cellWidth}px`);
-  box.classList.toggle("small", cellWidth < (hasManyRows ? 92 : 54));
-  box.classList.toggle("many", hasManyRows);
-  return { first, cellWidth };
+function summaryOf(state) {
+  return translate(state.last ? ["commit {0}", state.commit] : "empty log");
 }
 
 /** Return whether the logs have entries of different terms at a position. */
@@ -57,62 +119,73 @@ function hasConflict(timeline, states, position, step) {
   return terms.size > 1;
 }
 
-/** Replace the contents of `box` with the logs of the members that have started, after a step. */
-export function drawLogs(box, timeline, states, step) {
+/**
+ * Replace the contents of `box` with the logs of the members that have started, after a step.
+ * @param {boolean} showsWholeLogs Whether long logs continue in further bands, or omit their early entries.
+ */
+export function drawLogs(box, timeline, states, step, showsWholeLogs) {
+  const moment = { timeline, states, step };
+  // The box is measured before it is emptied, or a phone would scroll because the page has become shorter.
+  const bands = fitColumns(box, moment, showsWholeLogs);
   box.replaceChildren();
-  const started = states.filter((state) => state.started);
-  const { first, cellWidth } = fitCells(box, started);
+  for (const band of bands) {
+    const rows = element(box, "div", { class: "band" });
+    states.forEach((state, member) => {
+      const columns = band.filter(({ position }) => position < state.last);
+      if (state.started && (columns.length || band === bands[0])) {
+        drawRow(rows, moment, member, columns);
+      }
+    });
+  }
+}
+
+/** Append the name of a member, and its cells in `columns`. */
+function drawRow(parent, { timeline, states, step }, member, columns) {
+  const state = states[member];
   const current = timeline.steps[step];
-  for (const [member, state] of states.entries()) {
-    if (!state.started) {
-      continue;
-    }
-    const isActive = current.node === member;
-    const row = element(box, "div", { class: classes("log", { current: isActive, off: !state.up }) });
-    const heading = element(row, "div", { class: "member" });
-    element(heading, "b", {}, timeline.nameOf(member));
-    element(heading, "span", {}, translate(state.last ? ["commit {0}", state.commit] : "empty log"));
-    if (first > 0) {
+  const isActive = current.node === member;
+  const row = element(parent, "div", { class: classes("log", { current: isActive, off: !state.up }) });
+  const heading = element(row, "div", { class: "member" });
+  element(heading, "b", {}, timeline.nameOf(member));
+  element(heading, "span", {}, summaryOf(state));
+  const compacted = columns.filter(({ position }) => position < state.base);
+  if (compacted.length) {
+    drawSnapshot(row, state.base, spanOf(compacted), timeline.hasGaps);
+  }
+  const hasAdded = isActive && current.kind !== "start" && current.change?.add;
+  const firstNew = hasAdded ? current.change.cut : Infinity;
+  for (const { position, width, followsOmission } of columns.slice(compacted.length)) {
+    if (followsOmission) {
       element(row, "span", { class: "rest" }, "…");
     }
-    if (state.base > first) {
-      drawSnapshot(row, state.base, state.base - first, cellWidth, timeline.hasGaps);
-    }
-    const firstNew =
-      isActive && current.kind !== "start" && current.change?.add ? current.change.cut : Infinity;
-    for (let position = Math.max(first, state.base); position < state.last; position++) {
-      drawEntry(row, {
-        ...timeline.entryAt(member, position, step),
-        index: position + 1,
-        isCommitted: position < state.commit,
-        isApplied: position < state.applied,
-        isUnsynced: state.unsynced > 0 && position + 1 >= state.unsynced,
-        isNew: position >= firstNew,
-        isInConflict: hasConflict(timeline, states, position, step),
-      });
-    }
+    const entry = {
+      ...timeline.entryAt(member, position, step),
+      index: position + 1,
+      isCommitted: position < state.commit,
+      isApplied: position < state.applied,
+      isUnsynced: state.unsynced > 0 && position + 1 >= state.unsynced,
+      isNew: position >= firstNew,
+      isInConflict: hasConflict(timeline, states, position, step),
+    };
+    drawEntry(row, entry, width);
   }
 }
 
 /**
- * Append a cell for the log up to index `base`, which spans `cells` entries. In a trace with gaps, the member
- * may still have these entries. In other traces, a snapshot has replaced them.
+ * Append a cell for the log up to index `base`. In a trace with gaps, the member may still have these entries.
+ * In other traces, a snapshot has replaced them.
  */
-export function drawSnapshot(row, base, cells, cellWidth, hasGaps = false) {
+export function drawSnapshot(row, base, width, hasGaps = false) {
   const title = hasGaps
     ? translate(["the recording lacks the entries up to index {0}", base])
     : translate(["a snapshot replaces the entries up to index {0}", base]);
   const label = hasGaps ? translate("not recorded") : translate(["snapshot up to {0}", base]);
-  const attributes = {
-    class: "cell snapshot",
-    style: `width:${cells * (cellWidth + GAP) - GAP}px`,
-    title,
-  };
-  element(row, "div", attributes, cells > 1 ? label : `… ${base}`);
+  const text = snapshotWidth(label, remInPixels()) <= width ? label : `… ${base}`;
+  element(row, "div", { class: "cell snapshot", style: `width:${width}px`, title }, text);
 }
 
 /** Append the cell of a log entry. */
-export function drawEntry(row, entry) {
+export function drawEntry(row, entry, width) {
   const { index, term, label, isCommitted, isApplied, isUnsynced, isNew, isInConflict } = entry;
   const description = isCommitted
     ? translate(["entry {0} of term {1}: {2}, committed", index, term, label])
@@ -127,6 +200,7 @@ export function drawEntry(row, entry) {
   };
   const attributes = isHidden("term") ? { style: termStyle(1) } : { style: termStyle(term), title };
   const cell = element(row, "div", { class: classes("cell", looks), ...attributes });
+  cell.style.width = `${width}px`;
   element(cell, "span", { class: "at" }, index);
   element(cell, "span", { class: "of" }, `t${term}`);
   element(cell, "span", { class: "what" }, translate(label));

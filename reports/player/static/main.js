@@ -1,18 +1,23 @@
 /** The entry point: connects the controls, the keyboard and the URL to the player. */
 
+import { keepAddress } from "./address.js";
 import { byId } from "./dom.js";
 import { toggleLanguage } from "./i18n.js";
 import { openLegend } from "./legend.js";
 import { closeMenu } from "./menus.js";
 import { Player } from "./player.js";
+import { loadPreference, storePreference } from "./preferences.js";
 import { connectTransport, isForeignKey, transportAction } from "./transport.js";
+
+/** In pixels, for each key that scrolls the texts. */
+const SCROLL_DISTANCES = { ArrowDown: 80, ArrowUp: -80 };
 
 const root = document.documentElement;
 const player = new Player();
 
 /** The action of each button outside `transport.js`, by its ID. */
 const BUTTONS = {
-  menu: () => player.showCourse(),
+  menu: returnToCourse,
   "show-legend": openLegend,
   language: switchLanguage,
   theme: switchTheme,
@@ -26,8 +31,12 @@ const KEYS = {
   f: toggleFullScreen,
   l: switchLanguage,
   n: () => root.classList.toggle("speaker"),
-  Escape: closeMenu,
 };
+
+function returnToCourse() {
+  keepAddress();
+  player.navigate("");
+}
 
 function switchLanguage() {
   toggleLanguage();
@@ -36,6 +45,7 @@ function switchLanguage() {
 
 function switchTheme() {
   root.dataset.theme = root.dataset.theme === "dark" ? "light" : "dark";
+  storePreference("theme", root.dataset.theme);
   player.redraw();
 }
 
@@ -51,7 +61,35 @@ function toggleFullScreen() {
   }
 }
 
+/** Close the menu, or else request that the embedding page closes this frame. See `page.py`. */
+function closeInnermost() {
+  if (!byId("pop").hidden) {
+    closeMenu();
+  } else if (parent !== window && !document.querySelector("dialog[open]")) {
+    parent.postMessage("close-player", "*"); // a page that is opened as a file has no origin to name
+  }
+}
+
+/** Scroll the first of the panels that can move. The browser would scroll only one that has the focus. */
+function scrollPanels(event) {
+  if (event.target.closest("#pop, #scrub")) {
+    return;
+  }
+  const logs = document.querySelectorAll("#boards .logs");
+  for (const panel of [document.querySelector("aside"), byId("events"), ...logs]) {
+    const before = panel.scrollTop;
+    panel.scrollTop += SCROLL_DISTANCES[event.key];
+    if (panel.scrollTop !== before) {
+      event.preventDefault();
+      return;
+    }
+  }
+}
+
 function onKey(event) {
+  if (event.key === "Escape") {
+    closeInnermost();
+  }
   if (isForeignKey(event) || (!player.play && event.key !== "l")) {
     return;
   }
@@ -59,6 +97,8 @@ function onKey(event) {
   if (action) {
     event.preventDefault();
     action(player);
+  } else if (event.key in SCROLL_DISTANCES) {
+    scrollPanels(event);
   } else if (/^[1-9]$/.test(event.key)) {
     document.querySelectorAll(".choice")[Number(event.key) - 1]?.click();
   }
@@ -111,7 +151,8 @@ window.tercet = {
   show: (view) => player.replaceView(view),
 };
 
-root.dataset.theme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+root.dataset.theme = loadPreference("theme", ["light", "dark"], systemTheme);
 connectControls();
 connectWindow();
 player.navigate(location.hash);

@@ -1,8 +1,8 @@
 /** The state of the player: the current play, a cursor over its stops, playback, and the what-if branch. */
 
-import { parseAddress, storeAddress } from "./address.js";
+import { keepAddress, parseAddress, storeAddress, storedOrigin } from "./address.js";
 import { Board } from "./board.js";
-import { waitingText } from "./core.js";
+import { hasCore, missingCoreText, waitingText } from "./core.js";
 import { drawChapters, drawCourse } from "./course.js";
 import { button, byId, classes, element, prefersReducedMotion } from "./dom.js";
 import { drawFailure } from "./failure.js";
@@ -10,12 +10,13 @@ import { hideFields, isHidden } from "./fields.js";
 import { openLogsForm } from "./forms.js";
 import { clamp } from "./geometry.js";
 import { translate } from "./i18n.js";
-import { drawControls, drawHeader } from "./labels.js";
+import { drawControls, drawHeader, drawNotice } from "./labels.js";
 import { Lanes } from "./lanes.js";
 import { closeMenu, clusterMenu, menuFor, openMenu, ruleMenu } from "./menus.js";
 import { LabNumbering, TraceNumbering } from "./numbering.js";
 import { page } from "./page.js";
 import {
+  addIndexButton,
   addIndexLink,
   addLinksToSwitches,
   drawRuleIndex,
@@ -60,8 +61,8 @@ export class Player {
   play = null;
   /** Whether the list of rules takes the place of that list. */
   showsRules = false;
-  /** The name in the URL that has led to that list, because no play has it; or "". */
-  unknownName = "";
+  /** @type {Phrase} Why the page does not show what its URL has named, until the user continues; or "". */
+  notice = "";
   /** @type {Board[]} The original run, and the what-if branch if there is one. */
   boards = [];
   /** @type {Stop[]} Empty only for a trace without steps. */
@@ -76,8 +77,8 @@ export class Player {
   branchTrace = "";
   /** @type {Turn[] | null} The branch that the core is computing. */
   requestedTurns = null;
-  /** The cursor in the original run before the branch, to which a new run returns. */
-  originalCursor = 0;
+  /** The `position` in the original run at which the user has left it for the branch. */
+  origin = 0;
   /** Whether the original run is shown alongside a branch. */
   isComparing = false;
   /** Whether the cursor advances by itself. */
@@ -120,6 +121,15 @@ export class Player {
     return this.stops[this.cursor];
   }
 
+  /** The cursor as the URL gives it: a step of a trace, or else the 1-based number of a stop. */
+  get position() {
+    return this.isTrace ? this.stop.step : this.cursor + 1;
+  }
+
+  get canBranch() {
+    return hasCore && Boolean(this.play.trace);
+  }
+
   /** The timeline of the original run. */
   get timeline() {
     return this.boards[0].timeline;
@@ -129,44 +139,68 @@ export class Player {
 
   /** Show what a URL fragment names. See `address.js`. */
   navigate(fragment) {
-    const { name, position, turns } = parseAddress(fragment);
-    if (page.plays.length > 1 && !name) {
-      this.showCourse();
-      return;
-    }
+    const address = parseAddress(fragment);
+    const { name, position, isDamaged } = address;
     const play = page.plays.find((each) => each.name === name) ?? findRulePlay(name);
-    if (!play && name === RULE_INDEX && page.rule_index) {
-      this.showCourse(RULE_INDEX);
+    const namesRules = !play && name === RULE_INDEX && Boolean(page.rule_index);
+    if (namesRules) {
+      this.showCourse(true);
       revealRule(position);
-      return;
-    }
-    if (!play && page.plays.length > 1) {
-      this.showCourse(name);
-      return;
-    }
-    this.open(play ?? page.plays[0]);
-    if (turns.length) {
-      this.showBranch(turns, () => (position === null ? 1 : position - 1));
-    } else if (this.isLesson) {
-      this.goTo((position ?? 1) - 1);
-    } else if (position !== null) {
-      this.reveal(position);
-    } else if (this.play.failure) {
-      this.goTo(Infinity);
+    } else if (page.plays.length > 1 && !(name && play)) {
+      this.showCourse(false);
     } else {
+      this.openAt(play ?? page.plays[0], address);
+    }
+    if (name && !play && !namesRules) {
+      this.setNotice(["This page has no lesson or run named {0}.", name]);
+    } else if (isDamaged) {
+      this.setNotice(["This link is incomplete or damaged: {0}", fragment]);
+    }
+  }
+
+  setNotice(notice) {
+    this.notice = notice;
+    this.redraw(); // the notice takes space from the picture
+  }
+
+  /** Show the list of the lessons, or that of the rules. */
+  showCourse(showsRules) {
+    this.select(null);
+    this.showsRules = showsRules;
+    document.body.className = "menu";
+    scrollTo(0, 0);
+    this.redraw();
+    storeAddress({ name: showsRules ? RULE_INDEX : "", position: null, turns: [] });
+  }
+
+  /** Show a play at the position or in the branch of an `Address`. */
+  openAt(play, address) {
+    const origin = storedOrigin();
+    this.open(play);
+    if (address.turns.length) {
+      this.openBranch(address, origin);
+    } else if (address.position !== null) {
+      this.goToPosition(address.position);
+    } else if (play.failure) {
+      this.goTo(Infinity);
+    } else if (this.isTrace) {
       this.goToStep(this.timeline.initialStep());
     }
   }
 
-  /** Show the list of lessons, or that of the rules if `name` is `RULE_INDEX`. Report any other name. */
-  showCourse(name = "") {
-    this.select(null);
-    this.showsRules = name === RULE_INDEX && Boolean(page.rule_index);
-    this.unknownName = this.showsRules ? "" : name;
-    document.body.className = "menu";
-    scrollTo(0, 0);
-    this.redraw();
-    storeAddress({ name, position: null, turns: [] });
+  /** Show the branch of an `Address`, and meanwhile the stop at which it leaves the original run. */
+  async openBranch(address, origin) {
+    if (origin === null) {
+      this.goToStep(lastSharedStep(address.turns));
+    } else {
+      this.goToPosition(origin);
+    }
+    this.origin = this.position;
+    storeAddress(address, this.origin);
+    const problem = await this.showBranch(address.turns, () => (address.position ?? 2) - 1);
+    if (problem) {
+      this.setNotice(["The branch in this link cannot be shown: {0}", problem]);
+    }
   }
 
   /** Show a play from its first stop. */
@@ -181,9 +215,11 @@ export class Player {
     this.pause();
     if (play !== this.play) {
       scrollTo(0, 0);
+      document.querySelector("aside").scrollTop = 0;
     }
     this.play = play;
     this.turns = [];
+    this.notice = "";
     hideFields([]);
     this.setRequest(null);
     byId("course").hidden = play !== null;
@@ -213,6 +249,11 @@ export class Player {
       (view, board) =>
         new Board(box, new Timeline(view), (selection, event) => this.onSelect(board, selection, event)),
     );
+    box.classList.toggle("fixed", !this.canBranch);
+    for (const member of box.querySelectorAll(".fixed .node")) {
+      member.removeAttribute("tabindex");
+      member.setAttribute("role", "group");
+    }
     this.numbering = this.play.failure ? new LabNumbering(this.timeline) : new TraceNumbering(this.timeline);
     this.updateStops();
   }
@@ -242,9 +283,35 @@ export class Player {
   /** Move the cursor to a stop, or to the nearest one that exists, and draw it. */
   goTo(cursor) {
     cancelAnimationFrame(this.frame);
+    const previous = this.stop;
     this.cursor = clamp(cursor, 0, this.stops.length - 1);
+    if (this.stop !== previous) {
+      this.notice = "";
+      this.scrollToTexts(previous);
+    }
+    drawNotice(this.notice);
     if (this.stop) {
       this.draw();
+    }
+  }
+
+  /** Scroll to the start of the texts of a new stop. On a phone, they are above the picture. */
+  scrollToTexts(previous) {
+    if (!this.isTrace) {
+      document.querySelector("aside").scrollTop = 0;
+    }
+    const keepsCaptionInPlayback = this.isPlaying && this.stop.stage === previous?.stage;
+    if (this.isLesson && !keepsCaptionInPlayback) {
+      scrollTo(0, 0);
+    }
+  }
+
+  /** Go to a `position` of the original run. */
+  goToPosition(position) {
+    if (this.isTrace) {
+      this.reveal(position);
+    } else {
+      this.goTo(position - 1);
     }
   }
 
@@ -365,18 +432,18 @@ export class Player {
   /** Draw everything again, as after a change of the language, the theme or the window's size. */
   redraw() {
     drawHeader(this.play);
-    this.running?.setVisible(!this.play && !this.showsRules && !this.unknownName);
+    drawNotice(this.notice);
+    this.running?.setVisible(!this.play && !this.showsRules);
     if (!this.play && this.showsRules) {
       drawRuleIndex();
       return;
     }
     if (!this.play) {
-      drawCourse((play) => this.open(play));
+      drawCourse((play) => {
+        keepAddress();
+        this.open(play);
+      });
       addIndexLink();
-      if (this.unknownName) {
-        const text = translate(["This page has no lesson or run named {0}.", this.unknownName]);
-        byId("course").prepend(element(byId("course"), "p", { class: "problem" }, text));
-      }
       return;
     }
     drawControls(this.play);
@@ -416,6 +483,7 @@ export class Player {
     drawExercises(this.isLesson && this.isAtEnd ? play.exercises : []);
     this.drawWhatIf();
     this.boards.forEach((board, position) => {
+      board.showsWholeLogs = play.stages.length > 0 || this.isNewRun;
       if (!board.section.hidden) {
         board.draw(this.stepOn(position));
       }
@@ -423,11 +491,8 @@ export class Player {
     byId("scrub").value = cursor;
     document.body.dataset.step = stop.step;
     document.body.dataset.stop = cursor;
-    storeAddress({
-      name: page.plays.length > 1 || play.stages.length ? play.name : "",
-      position: this.isTrace ? stop.step : cursor + 1,
-      turns: this.turns,
-    });
+    const name = page.plays.length > 1 || play.stages.length ? play.name : "";
+    storeAddress({ name, position: this.position, turns: this.turns }, this.isBranch ? this.origin : null);
   }
 
   /** Return the step that board 0 or 1 shows. */
@@ -492,9 +557,14 @@ export class Player {
     const box = byId("what-if");
     box.replaceChildren();
     // The buttons use terms that a lesson has not introduced while it still hides the timers.
-    box.hidden = !this.play.trace || (isHidden("timer") && !problem);
+    box.hidden = !(this.canBranch || this.isLesson) || (isHidden("timer") && !problem);
+    if (!this.canBranch) {
+      element(box, "p", { class: "hint" }, missingCoreText());
+      addIndexButton(box);
+      return;
+    }
     if (problem) {
-      element(box, "p", { class: "problem" }, problem);
+      element(box, "p", { class: "problem" }, problem).scrollIntoView({ block: "nearest" });
     }
     if (!this.isBranch) {
       element(box, "p", { class: "hint" }, translate("What if? Click a member, a message or a link."));
@@ -505,7 +575,7 @@ export class Player {
       const href = `data:application/octet-stream;base64,${this.branchTrace}`;
       const continued = [...this.turns, { at: lastStep, do: [CONTINUE] }];
       this.drawViolationButton(row);
-      button(row, translate("continue"), () => this.showBranch(continued, () => this.stopAfterEvent()));
+      button(row, translate("continue"), () => this.startBranch(continued, () => this.stopAfterEvent()));
       if (!this.isNewRun) {
         const attributes = { "aria-pressed": this.isComparing };
         button(row, translate("compare with the original run"), () => this.toggleComparison(), attributes);
@@ -547,7 +617,7 @@ export class Player {
   }
 
   onSelect(board, selection, event) {
-    if (!this.play.trace) {
+    if (!this.canBranch) {
       return;
     }
     // While the messages move to the next stop, they are those of an earlier step than the cursor's.
@@ -569,7 +639,7 @@ export class Player {
   addTurn(board, turn) {
     // A turn discards everything after its step, including the turns that start there.
     const kept = board === 0 ? [] : this.turns.filter((earlier) => earlier.at < turn.at);
-    return this.showBranch([...kept, turn], () => this.stopAfterEvent());
+    return this.startBranch([...kept, turn], () => this.stopAfterEvent());
   }
 
   /** Return the stop at which the last turn's event is complete, so that a further turn keeps all of it. */
@@ -580,7 +650,22 @@ export class Player {
 
   /** Replace the branch with a run that starts with `commands`. See `showBranch`. */
   startNewRun(commands) {
-    return this.showBranch([{ at: NEW_RUN, do: [...commands, CONTINUE] }], () => 0);
+    return this.startBranch([{ at: NEW_RUN, do: [...commands, CONTINUE] }], () => 0);
+  }
+
+  /** Show a branch that the user has chosen, in a new entry of the browser's history. See `showBranch`. */
+  async startBranch(turns, chooseCursor) {
+    if (!this.isBranch) {
+      this.origin = this.position;
+    }
+    const problem = await this.showBranch(turns, () => {
+      keepAddress();
+      return chooseCursor();
+    });
+    if (problem) {
+      this.drawWhatIf(problem);
+    }
+    return problem;
   }
 
   /**
@@ -591,9 +676,6 @@ export class Player {
    */
   async showBranch(turns, chooseCursor) {
     this.pause();
-    if (!this.isBranch) {
-      this.originalCursor = this.cursor;
-    }
     this.setRequest(turns);
     const result = await runBranch(this.play, turns).catch((error) => ({ error }));
     if (this.requestedTurns !== turns) {
@@ -601,7 +683,6 @@ export class Player {
     }
     this.setRequest(null);
     if (result.error) {
-      this.drawWhatIf(result.error.message);
       return result.error.message;
     }
     this.turns = turns;
@@ -626,13 +707,9 @@ export class Player {
   }
 
   leaveBranch() {
-    const step = lastSharedStep(this.turns);
+    keepAddress();
     this.select(this.play);
     this.showViews([this.play.view]);
-    if (step === NEW_RUN) {
-      this.goTo(this.originalCursor);
-    } else {
-      this.goToStep(step);
-    }
+    this.goToPosition(this.origin);
   }
 }

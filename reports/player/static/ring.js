@@ -123,7 +123,7 @@ export class Ring {
     }
     this.layoutKey = key;
     const names = this.timeline.nodes.map(([name]) => name);
-    this.layout = new Layout(names, present, width, height);
+    this.layout = new Layout(names, present, width, height, this.timeline.clients);
     this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
     for (const member of this.members) {
       member.arrange(this.layout);

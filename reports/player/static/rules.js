@@ -87,6 +87,13 @@ export function addIndexLink() {
   element(card, "span", {}, translate("Each rule, with a short run in which a client sees the harm."));
 }
 
+/** Append a button that opens the list of rules, if the page has one. */
+export function addIndexButton(box) {
+  if (page.rule_index) {
+    link(element(box, "div", { class: "row" }), translate("all rules"), `${RULE_INDEX}/`);
+  }
+}
+
 /** In the menu of switches, whose buttons are in the order of the rules, add the headings and the links. */
 export function addLinksToSwitches(menu) {
   const switches = [...menu.querySelectorAll("button")];

@@ -34,6 +34,7 @@ export function drawStory(play, stop, onContinue) {
     const onAnswer = (answer) => {
       stop.answer = answer;
       drawStory(play, stop, onContinue);
+      box.querySelector(".primary").scrollIntoView({ block: "nearest" }); // it follows the explanation
     };
     drawQuestion(box, stage, stop.answer, onAnswer, onContinue);
   } else {

@@ -56,6 +56,12 @@ export function initialMemberState() {
 
 /** Change the states of the members to those after `step`. */
 export function applyStep(states, step) {
+  if (step.kind === "reset") {
+    for (const state of states) {
+      Object.assign(state, initialMemberState()); // the new cluster may lack this member
+    }
+    return;
+  }
   for (const member of step.downs ?? []) {
     states[member].up = false;
     states[member].crashed = true;
@@ -100,7 +106,8 @@ export class Timeline {
     this.flights = view.flights;
     /** Whether steps and log entries can be missing, as in a live recording. */
     this.hasGaps = view.has_gaps;
-    this.hasClient = view.steps.some((step) => step.client);
+    /** Each `StepView.client`, for which the picture must have room. */
+    this.clients = view.steps.map((step) => step.client).filter(Boolean);
     /** The time of each step, in ns since the view's origin. */
     this.times = view.steps.map((step) => step.time_ns - view.origin_ns);
     /** The members' states before every `KEYFRAME_STEPS`-th step. */
@@ -111,6 +118,8 @@ export class Timeline {
     this.cutChanges = [];
     /** Each step that violates a safety property or starts a new cluster. */
     this.violationChanges = [];
+    /** Each step that starts a new cluster. */
+    this.resets = [];
     /** The median time that a message takes, in ns. */
     this.usualLatency = this.medianLatency();
 
@@ -125,6 +134,9 @@ export class Timeline {
       }
       if (step.kind === "broken" || step.kind === "reset") {
         this.violationChanges.push(index);
+      }
+      if (step.kind === "reset") {
+        this.resets.push(index);
       }
       applyStep(states, step);
       this.recordWrites(step, index);
@@ -180,7 +192,7 @@ export class Timeline {
 
   /** Return the newest `StepView.client` of the cluster, [] if it is idle, or null if no step has one. */
   clientAt(step) {
-    if (!this.hasClient) {
+    if (!this.clients.length) {
       return null;
     }
     const isChange = ({ client, kind }, index) => index <= step && (client || kind === "reset");
@@ -258,7 +270,8 @@ export class Timeline {
    */
   messagesAt(step, time, isResting) {
     const count = this.sentCount(step);
-    const oldest = Math.max(0, count - MAX_EXAMINED);
+    const reset = this.resets.findLast((index) => index <= step) ?? -1;
+    const oldest = Math.max(this.sentCount(reset), count - MAX_EXAMINED);
     const firstLoss = this.firstLossBefore(step);
     const drawn = [];
     for (let number = count - 1; number >= oldest && drawn.length < MAX_DRAWN; number--) {

@@ -1,4 +1,4 @@
-"""The list of rules and their runs in Chromium, in a page that has no core and no server."""
+"""The list of rules and their runs in Chromium, in a page whose core is missing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PROJECTOR = (1920, 1080)
 def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     directory = tmp_path_factory.mktemp("rules")
     plays = [play_view(play_lesson(load_lesson(name))) for name in ("majority", "election")]
-    text = render_page(plays, title="Raft", language="en", rule_index=rule_index())
+    text = render_page(plays, title="Raft", language="en", core="missing.js", rule_index=rule_index())
     (directory / "course.html").write_text(text, encoding="utf-8")
     with Browser(directory / "profile") as browser:
         browser.open((directory / "course.html").as_uri())

@@ -64,10 +64,9 @@ def test_first_page_explains_its_labels(page: Browser) -> None:
 @needs_browser
 def test_early_lessons_introduce_each_label_and_field_before_they_show_it(page: Browser) -> None:
     selectors = ["#story .caption", LABELS, "#now"]
-    _, stops = page.evaluate(f"checks.walkLessons(() => [{selectors}.map(checks.visibleText).join('|')])")
+    stops = page.evaluate(f"Object.values(checks.walkLessons(() => {selectors}.map(checks.visibleText)))")
     captions = ""
-    for stop in stops:
-        caption, labels, description = stop.split("|")
+    for caption, labels, description in stops:
         captions += f" {caption}"
         fields = re.findall(r"\w+[A-Z]\w+", description)  # such as matchIndex
         assert unexplained(" ".join([labels, *fields]), captions) == set(), caption

@@ -113,4 +113,4 @@ def test_unknown_lesson_is_reported(page: Browser, tmp_path: Path) -> None:
     file = tmp_path / "course.html"
     file.write_text(render_page(plays, language="en"), encoding="utf-8")
     page.open(f"{file.as_uri()}#elections/1")
-    assert text_of(page, "#course .problem") == "This page has no lesson or run named elections."
+    assert text_of(page, "#notice") == "This page has no lesson or run named elections."

@@ -170,8 +170,11 @@ def test_snapshot_cell_spans_entries_it_replaces(page: Browser, view: View) -> N
     cells = "[...document.querySelectorAll('.cell.snapshot')]"
     found = page.evaluate(f"{cells}.map(cell => [cell.textContent, cell.offsetWidth])")
     assert [text for text, _ in found] == ["snapshot up to 6"] * 2
-    entry = page.evaluate("document.querySelector('.cell:not(.snapshot)').offsetWidth")
-    assert all(width > 5 * entry for _, width in found)
+    entries = "[...document.querySelector('.log:not(:has(.snapshot))').querySelectorAll('.cell')].slice(0, 6)"
+    span = page.evaluate(
+        f"(cells => cells[5].offsetLeft + cells[5].offsetWidth - cells[0].offsetLeft)({entries})"
+    )
+    assert [width for _, width in found] == [span] * 2
     flights = page.evaluate("[...document.querySelectorAll('.flight.snapshot text')].map(t => t.textContent)")
     assert flights == ["snapshot"]
 

@@ -27,6 +27,13 @@ function isInside(innerNode, outerNode) {
   return fitsInX && inner.top >= outer.top - 1 && inner.bottom <= outer.bottom + 1;
 }
 
+/** `scrollWidth` is rounded, but a fraction of a pixel is enough to replace letters with an ellipsis. */
+function hasEllipsis(node) {
+  const range = document.createRange();
+  range.selectNodeContents(node);
+  return range.getBoundingClientRect().width > node.getBoundingClientRect().width + 0.05;
+}
+
 function nameOf(label) {
   const member = label.closest("[data-node]")?.dataset.node ?? "";
   const kind = label.getAttribute("class") ?? label.parentNode.getAttribute("class");
@@ -64,6 +71,9 @@ function* logProblems() {
     if (label && overlap(label, term)) {
       yield `in the log "${label.textContent}" covers "${term.textContent}"`;
     }
+    if (label && isVisible(label) && hasEllipsis(label)) {
+      yield `the label "${label.textContent}" is cut`;
+    }
   }
 }
 
@@ -87,6 +97,71 @@ function findOverlaps() {
   return [...inRings, ...logProblems(), ...textProblems()];
 }
 
+/** Press Down for as long as it scrolls `panel`, and return whether that shows the end of the panel. */
+function scrollsToEndByKey(panel) {
+  for (let presses = 0; presses < 50; presses++) {
+    if (panel.scrollTop + panel.clientHeight >= panel.scrollHeight - 1) {
+      return true;
+    }
+    document.body.dispatchEvent(new KeyboardEvent("keydown", { key: "ArrowDown", bubbles: true }));
+  }
+  return false;
+}
+
+/** Yield each box whose contents exceed it, unless they remain visible or the keyboard scrolls to them. */
+function* overflowProblems() {
+  for (const box of all("aside, .logs, .member, .cell, .chapter, header, footer")) {
+    const isTooWide = box.scrollWidth > box.clientWidth + 1;
+    const isTooHigh = box.scrollHeight > box.clientHeight + 2;
+    if (isTooWide || (isTooHigh && !scrollsToEndByKey(box))) {
+      yield `the end of ${box.className || box.tagName} "${box.textContent.slice(0, 40)}" cannot be reached`;
+    }
+  }
+}
+
+/** Yield each log of which an entry is neither drawn nor part of its snapshot. */
+function* omittedEntries() {
+  for (const { dataset } of all(".node").filter(isVisible)) {
+    const rows = all(".log").filter((row) => row.querySelector("b").textContent === dataset.node);
+    const cells = rows.flatMap((row) => all(".cell", row));
+    const base = Number(cells.find((cell) => cell.matches(".snapshot"))?.title.match(/\d+/)[0] ?? 0);
+    const count = base + cells.filter((cell) => !cell.matches(".snapshot")).length;
+    if (count !== Number(dataset.last)) {
+      yield `the log of ${dataset.node} shows ${count} of ${dataset.last} entries`;
+    }
+  }
+}
+
+/**
+ * Return a description of each text of a lesson's stop that is cut off or cannot be reached, also after an
+ * answer. Leave the page scrolled to its end, from which the next stop must return.
+ */
+function findUnreadable() {
+  const problems = [];
+  if (document.getElementById("story").getBoundingClientRect().top < 0) {
+    problems.push("the caption is above the screen");
+  }
+  problems.push(...findOverlaps(), ...omittedEntries(), ...overflowProblems());
+  const choice = document.querySelector(".choice");
+  if (choice) {
+    choice.click();
+    problems.push(...textProblems(), ...overflowProblems());
+  }
+  scrollTo(0, document.documentElement.scrollHeight);
+  return problems;
+}
+
+/** Return the members in the ring with their terms or "down", those with a log, and whether it has a client. */
+function describePicture() {
+  const members = all(".node").filter(isVisible);
+  const stateOf = ({ dataset }) => [dataset.node, dataset.role === "down" ? "down" : Number(dataset.term)];
+  return {
+    members: Object.fromEntries(members.map(stateOf)),
+    logs: all(".band:first-child .member b").map((name) => name.textContent),
+    has_client: all(".client-box rect").some(isVisible),
+  };
+}
+
 /** Yield the 1-based number of each stop from the current one on, while the page shows it. */
 function* remainingStops() {
   let previous = "";
@@ -103,19 +178,17 @@ function visibleText(selector) {
   return shown.map((node) => node.textContent).join(" ");
 }
 
-/** Call `check` at every stop of every lesson. Return the number of stops, and all that `check` returned. */
-function walkLessons(check) {
+/** Call `inspect` at every stop of every lesson. Return its results by the stop's URL fragment. */
+function walkLessons(inspect) {
   const { plays } = JSON.parse(document.getElementById("data").textContent);
-  const problems = [];
-  let stopCount = 0;
+  const results = {};
   for (const { name } of plays) {
     window.tercet.go(`#${name}/1`);
     for (const stop of remainingStops()) {
-      stopCount++;
-      problems.push(...check().map((problem) => `${name}, stop ${stop}: ${problem}`));
+      results[`#${name}/${stop}`] = inspect();
     }
   }
-  return [stopCount, problems];
+  return results;
 }
 
 /**
@@ -163,4 +236,12 @@ function manualClock() {
   };
 }
 
-window.checks = { findOverlaps, visibleText, walkLessons, requestLosses, manualClock };
+window.checks = {
+  findOverlaps,
+  findUnreadable,
+  describePicture,
+  visibleText,
+  walkLessons,
+  requestLosses,
+  manualClock,
+};
