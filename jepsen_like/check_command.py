@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.net.common.user_files import COMPRESSION_SUFFIXES, read_content
+from tercet.sim.common.output_files import HISTORY_PAGE, OutputFile
 
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.evidence import count_outcomes, format_outcomes, missing_evidence
@@ -126,8 +127,8 @@ def _parse_model(_context: click.Context, _option: click.Parameter, text: str | 
 @click.option("--core/--no-core", default=True, show_default=True, help="Look for the smallest failing core.")
 @click.option(
     "--report",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Write an HTML report on the first invalid history to this file.",
+    type=OutputFile(HISTORY_PAGE),
+    help="Write an HTML report on the first invalid history to this file. An earlier one is deleted.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def check(
@@ -150,6 +151,8 @@ def check(
     """
     if initial and callable(model):
         raise click.UsageError("--initial does not apply to a class: set the initial state in the class")
+    if report is not None:
+        _remove_earlier_report(report, histories)
     limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
     statuses: list[Status] = []
     try:
@@ -180,6 +183,13 @@ def check(
         traceback.print_exc()
         statuses.append("unknown")
     sys.exit(EXIT_CODES[worst(statuses)])
+
+
+def _remove_earlier_report(report: Path, histories: tuple[Path, ...]) -> None:
+    """Delete the page of an earlier check. Raise ``click.UsageError`` if the file is also an input."""
+    if report.exists() and any(path.exists() and path.samefile(report) for path in histories):
+        raise click.UsageError(f"--report {report} is one of the histories, so it is not overwritten")
+    HISTORY_PAGE.remove_earlier(report)
 
 
 def _not_understood(reason: str) -> Verdict:
@@ -393,7 +403,9 @@ def _inputs_among(paths: list[Path], visited: set[Path]) -> Iterator[_Input]:
     # "history.edn" sorts before "history.edn.gz", so in reverse order the uncompressed file wins.
     by_name = {_without_compression_suffix(path).name: path for path in reversed(paths)}
     is_jepsen_test = any(name in by_name for name in (*_JEPSEN_FILES, *_MAELSTROM_FILES))
-    is_campaign = any(name in by_name for name in _CAMPAIGN_FILES)
+    # A run that was interrupted, or that failed after its campaign had stopped, may have only its plan.
+    is_planned_run = "plan.json" in by_name and by_name["plan.json"].parent.name.startswith("seed-")
+    is_campaign = is_planned_run or any(name in by_name for name in _CAMPAIGN_FILES)
     jepsen_histories = [by_name[name] for name in _JEPSEN_HISTORIES if name in by_name]
     if is_jepsen_test and jepsen_histories:
         paths = jepsen_histories[:1]  # they all have the same history

@@ -25,6 +25,8 @@ def file_hint(path: Path) -> str:
             return _hint(description, "campaign report", path)
         if path.name == name and path.is_file():
             return _hint(description, "campaign report", path.parent)
+    if path.name == "plan.json" and path.is_file():
+        return _hint("the plan of a run", "campaign replay", path)
     if path.name in ("operations.json", "watch.json") and path.parent.name.startswith("client-"):
         return _hint("part of a robustness report", "check", path.parent.parent)
     if path.is_file():

@@ -11,7 +11,7 @@ from tercet.sim.recording.timeline import CallEvent, FaultEvent, NoteEvent, Time
 from tercet.sim.story.selection import Story, tell_story
 from tercet.sim.story.text import Clock, Labels, format_story
 
-from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes
+from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes, stale_read
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation
 from .failure_timeline import INSTANT_NS, FailureTimeline
@@ -49,6 +49,7 @@ class ExplainedHistory(NamedTuple):
 
 def explain_history(history: History, verdict: Verdict, process_prefix: str) -> ExplainedHistory:
     """Return the story of a verdict. A process's name is ``process_prefix`` followed by its number."""
+    verdict = replace(verdict, core=stale_read(history.operations, verdict) or verdict.core)
     times = [operation.invoke for operation in history.operations]
     # No format states its unit of time. Times that merely number the events are close together, whereas
     # nanoseconds are far apart.

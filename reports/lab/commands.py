@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from tercet.core.suggest import unknown_name_message
+from tercet.sim.common.output_files import EXPORT
 from tercet.sim.common.progress_bar import ProgressBar
 
 from .explain import write_failure
@@ -131,6 +132,8 @@ def _check_file(file: Path, parts: list[Part], runs: int, seed: int) -> None:
     sys.stdin = io.StringIO()  # input() raises EOFError instead of blocking
     page = file.with_suffix(".html")
     absolute_page = page.absolute()  # the server may change the working directory
+    EXPORT.require_replaceable(page)
+    EXPORT.remove_earlier(page)
     try:
         server_class = load_server(file)
     except BadProgram as problem:

@@ -1,24 +1,64 @@
-"""Check before a long run starts that its output files will be writable."""
+"""Check before a long run starts that its output files will be writable, and will replace nothing else."""
 
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import click
 
+_START_BYTES: Final = 2**20  # enough to get past the style sheet of a page
+
+
+class OutputKind(NamedTuple):
+    """The files that an option writes. No command reads a kind that it writes, so its inputs are safe."""
+
+    description: str
+    start: bytes  # a regular expression that the start of such a file matches
+
+    def describes(self, path: Path) -> bool:
+        """Return whether the path is a readable regular file of this kind."""
+        if not path.is_file() or not os.access(path, os.R_OK):
+            return False
+        with path.open("rb") as file:
+            return re.match(self.start, file.read(_START_BYTES), re.DOTALL) is not None
+
+    def require_replaceable(self, path: Path) -> None:
+        """Raise ``click.BadParameter`` if writing to the path would destroy data of another kind."""
+        has_data = path.is_file() and path.stat().st_size > 0
+        if has_data and not self.describes(path):
+            raise click.BadParameter(f"{path} exists and is not {self.description}, so it is not overwritten")
+
+    def remove_earlier(self, path: Path) -> None:
+        """Delete the output of an earlier command, which a reader would take for that of this one."""
+        if self.describes(path):
+            path.resolve().unlink()
+
+
+TRACE: Final = OutputKind("a trace", rb"TERCETTR")
+HISTORY_PAGE: Final = OutputKind("a history's report", rb'<!doctype html>.*<body class="invalid history">')
+#: A trace in CBOR is not among these, because it is also an input of the command that exports it.
+EXPORT: Final = OutputKind(
+    "a page or a diagram of the player",
+    rb'<!doctype html>.*<dl id="facts">.*<script type="application/json" id="data">'
+    rb'|<svg .*<rect class="paper" .*<text class="title ink" ',
+)
+
 
 class OutputFile(click.Path):
-    """Click parameter type for an output file."""
+    """Click parameter type for an output file. An existing file must be empty or of the same kind."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: OutputKind = EXPORT) -> None:
         super().__init__(path_type=Path, dir_okay=False, writable=True)
+        self._kind = kind
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        """Return the path, or fail if the file cannot be created."""
+        """Return the path, or fail if the file cannot be created or must not be replaced."""
         path = Path(os.fsdecode(super().convert(value, param, ctx)))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
             missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)
+        self._kind.require_replaceable(path)
         return path

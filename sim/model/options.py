@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from ..common.output_files import OutputFile
+from ..common.output_files import TRACE, OutputFile
 
 _COMMON = "Common options"
 _RANDOM = "Random schedules (the default)"
@@ -64,7 +64,7 @@ _OPTIONS = (
     _option(
         _COMMON,
         "--trace",
-        type=OutputFile(),
+        type=OutputFile(TRACE),
         metavar="FILE",
         help="Write the failing (or replayed) run as a trace for 'tercet trace'.",
     ),

@@ -602,3 +602,58 @@ def test_lock_of_the_guide_has_the_output_that_it_shows(tmp_path: Path) -> None:
     result = CliRunner().invoke(check_command.check, arguments)
     assert result.exit_code == 1
     assert shown.partition("\n")[2] in result.stdout, result.stdout
+
+
+def marked_calls(tmp_path: Path, events: Sequence[str]) -> list[str]:
+    """Return the calls that the story of a history marks, without their processes and their ends."""
+    (tmp_path / "history").write_text(written(events))
+    story = terminal_lines(CliRunner().invoke(check_command.check, [str(tmp_path)]).stdout)
+    return [re.sub(r"^> | p\d+|, until.*", "", line) for line in story[:-1] if line.startswith(">")]
+
+
+def test_story_marks_only_the_three_calls_of_a_stale_read(tmp_path: Path) -> None:
+    earlier = [*done("write", 2), *done("cas", "[2 1]"), *done("write", 3), *done("cas", "[3 2]")]
+    stale = [*done("write", 2), *done("write", 1), *done("cas", "[4 2]", end="fail"), *done("read", 2)]
+    assert marked_calls(tmp_path, [*earlier, *stale]) == ["8 write 2", "10 write 1", "14 read -> 2"]
+
+
+def test_story_marks_all_calls_if_an_unknown_write_explains_one_stale_read(tmp_path: Path) -> None:
+    unknown = done("write", 2, process=5, end="info")
+    stale = [*done("write", 2), *done("write", 1), *done("read", 2), *done("write", 1), *done("read", 2)]
+    marked = marked_calls(tmp_path, [*unknown, *stale])
+    assert marked[0].startswith("0 write 2") and {"6 read -> 2", "10 read -> 2"} <= set(marked)
+
+
+def test_plans_of_a_campaign_are_not_histories(tmp_path: Path) -> None:
+    (tmp_path / "campaign.jsonl").touch()
+    for directory in ("seed-1", "seed-2", "uncounted/seed-3"):
+        (tmp_path / directory).mkdir(parents=True)
+        (tmp_path / directory / "plan.json").write_text('{\n  "seed": 1\n}\n')
+    (tmp_path / "seed-1/history.cbor").write_text(written(FRESH))
+    result = CliRunner().invoke(check_command.check, [str(tmp_path)])
+    assert result.exit_code == 0 and "plan.json" not in result.stdout
+    named = CliRunner().invoke(check_command.check, [str(tmp_path / "seed-2/plan.json")])
+    assert named.exit_code == 2 and "this is the plan of a run" in named.stdout
+
+
+@pytest.mark.parametrize(
+    "arguments", ["a.log b.log", "a.log a.log", "link b.log", "own.html b.log", "empty empty"]
+)
+def test_report_replaces_no_other_file(tmp_path: Path, arguments: str) -> None:
+    files = {"a.log": written(STALE), "b.log": written(STALE), "own.html": "<!doctype html>", "empty": ""}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "link").symlink_to("a.log")
+    paths = [str(tmp_path / name) for name in arguments.split()]
+    result = CliRunner().invoke(check_command.check, ["--report", *paths], obj=render_history_report)
+    assert result.exit_code == 2 and "is not overwritten" in result.stderr and paths[0] in result.stderr
+    assert {name: (tmp_path / name).read_text() for name in files} == files
+
+
+def test_report_of_an_earlier_check_is_replaced_or_deleted(tmp_path: Path) -> None:
+    report = tmp_path / "page"
+    for name, events in (("first.edn", STALE), ("second.edn", STALE), ("valid.edn", FRESH)):
+        (tmp_path / name).write_text(written(events))
+        arguments = ["--report", str(report), str(tmp_path / name)]
+        CliRunner().invoke(check_command.check, arguments, obj=render_history_report)
+        assert name in report.read_text() if events is STALE else not report.exists()
