@@ -23,7 +23,7 @@ from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_o
 from tercet.net.common.command_hints import command
 from tercet.net.common.user_input import split_list
 from tercet.net.real.cgroup import available_workers
-from tercet.sim.common.output_files import OutputFile
+from tercet.sim.common.output_files import TRACE, OutputFile
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.knobs import ALL_KNOBS
 from tercet.sim.faults.options import list_faults_callback, parse_seeds
@@ -344,6 +344,7 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
             _shrink_causes(run_options, folder, failures)
     except* KeyboardInterrupt:
         interrupted = True
+    _write_summary_page(folder)
     if run_options.as_json:
         echo_json({"summary": summary, "verdict": summary.verdict, "seconds": round(elapsed_seconds, 1)})
     sys.exit(_INTERRUPTED if interrupted else EXIT_CODES[summary.verdict])
@@ -491,6 +492,17 @@ def _write_report(run_folder: Path, *, as_json: bool) -> bool:
     return True
 
 
+def _write_summary_page(folder: Path) -> None:
+    """Write a campaign's page and print its path, or why it cannot be written. The verdict stands anyway."""
+    write = click.get_current_context().obj  # as in ``_write_report``
+    if write is None:
+        return
+    try:
+        click.echo(f"summary page: {write(folder)}", err=True)
+    except OSError as error:
+        click.echo(f"cannot write the summary page in {folder}: {error.strerror}", err=True)
+
+
 def _random_seeds() -> range:
     start = block_start(1 + SystemRandom().getrandbits(32))
     return range(start, start + _DEFAULT_SEED_COUNT)
@@ -498,7 +510,7 @@ def _random_seeds() -> range:
 
 @campaign.command("replay", short_help="Replay a stored run and compare the digest.")
 @click.argument("run_folder", type=_DIRECTORY, metavar="RUN")
-@click.option("--trace", type=OutputFile(), help="Write a trace of all members to this file.")
+@click.option("--trace", type=OutputFile(TRACE), help="Write a trace of all members to this file.")
 @_TRUST
 @credential_options
 @click.option("--json", "as_json", is_flag=True)
@@ -645,6 +657,8 @@ def shrink(
     try:
         if folder is None and target.is_symlink():
             raise ValueError(f"{target} is a symbolic link: choose a directory with --folder")
+        if folder is not None:
+            _require_replaceable_run(folder, original=run_folder)
         if plan.is_real:
             # outcome.json has its own copy of the plan, which was not checked
             failure = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
@@ -656,6 +670,16 @@ def shrink(
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     sys.exit(EXIT_CODES[outcome.verdict])
+
+
+def _require_replaceable_run(folder: Path, original: Path) -> None:
+    """Raise ``ValueError`` unless the folder is new, empty, or a stored run other than the original."""
+    if not folder.exists():
+        return
+    if folder.samefile(original):
+        raise ValueError(f"--folder {folder} has the run to shrink, so it is not overwritten")
+    if not folder.is_dir() or (any(folder.iterdir()) and not (folder / "outcome.json").exists()):
+        raise ValueError(f"--folder {folder} exists and is not a stored run, so it is not overwritten")
 
 
 def _shrink_simulated(
@@ -730,14 +754,25 @@ def _print_attempt(message: str) -> None:
 @campaign.command("report", short_help="Write a run's HTML report, or summarize a campaign.")
 @click.argument("folders", type=_DIRECTORY, nargs=-1, required=True, metavar="RUN|CAMPAIGN...")
 @click.option("--seeds", metavar="N..M", help="Also require these seeds, in case a whole directory is lost.")
+@click.option("--seed", type=int, help="Write the report of this seed of the campaign, even if it is valid.")
+@_TRUST
 @click.option("--json", "as_json", is_flag=True)
-def report(folders: tuple[Path, ...], seeds: str | None, as_json: bool) -> None:
-    """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule.
+def report(
+    folders: tuple[Path, ...], seeds: str | None, seed: int | None, trusted: tuple[str, ...], as_json: bool
+) -> None:
+    """Regenerate a stored run's report.html, or print a campaign's summary and write its campaign.html.
 
     Several directories of one campaign are merged. Exit code 0: all seeds are valid; 1: at least one failed;
     2: a seed is unknown or missing, or the directories have different options or versions.
     """
+    if seed is not None and seeds:
+        raise click.UsageError("--seeds applies to a summary, and not to the report of one --seed")
+    if seed is None and trusted:
+        raise click.UsageError("--trust applies only to --seed")
     try:
+        if seed is not None:
+            _report_seed(load_campaign(*folders), seed, trusted, as_json=as_json)
+            return
         is_single_run = len(folders) == 1 and _write_report(folders[0], as_json=as_json)
         if is_single_run:
             return
@@ -747,7 +782,9 @@ def report(folders: tuple[Path, ...], seeds: str | None, as_json: bool) -> None:
             stored.requested.append((required[0], required[-1]))
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    summary = _summary_of(stored)
+    for folder in folders:
+        _write_summary_page(folder)
+    summary = Summary.of_campaign(stored)
     requested = merged_ranges(stored.requested)
     if as_json:
         echo_json(
@@ -767,11 +804,33 @@ def report(folders: tuple[Path, ...], seeds: str | None, as_json: bool) -> None:
     sys.exit(EXIT_CODES[summary.verdict])
 
 
-def _summary_of(stored: StoredCampaign) -> Summary:
-    summary = Summary(missing=stored.missing())
-    for outcome in stored.outcomes:
-        summary.add(outcome)
-    return summary
+def _report_seed(stored: StoredCampaign, seed: int, trusted: tuple[str, ...], *, as_json: bool) -> None:
+    """Write the report of one seed. Raise ``ValueError`` if its run is neither stored nor repeatable."""
+    if seed not in stored.directories:
+        finished = format_ranges(merged_ranges((number, number) for number in stored.directories))
+        raise ValueError(f"--seed {seed} has no result; the finished seeds are {finished or 'none'}")
+    run_folder = stored.directories[seed] / f"seed-{seed}"
+    if not (run_folder / "outcome.json").exists():
+        [recorded] = (outcome for outcome in stored.outcomes if outcome.seed == seed)
+        _repeat_and_save(recorded, run_folder, trusted)
+    _write_report(run_folder, as_json=as_json)
+    _write_summary_page(stored.directories[seed])  # it now links to the report
+
+
+def _repeat_and_save(recorded: RunResult, run_folder: Path, trusted: tuple[str, ...]) -> None:
+    """Store a run of which a campaign has only the result. Raise ``ValueError`` if it does not repeat."""
+    if recorded.plan.is_real:
+        raise ValueError(f"seed {recorded.seed} is not stored, and real processes do not repeat a run")
+    require_trusted(recorded.plan, trusted)
+    _require_loadable(recorded.plan.workloads)
+    trace_parts: list[bytes] = []
+    outcome, record = run_plan(recorded.plan, trace_parts.append, explains=True)
+    if (outcome.digest, outcome.verdict) != (recorded.digest, recorded.verdict):
+        raise ValueError(
+            f"seed {recorded.seed} is now {outcome.verdict} with digest {outcome.digest}, but was "
+            f"{recorded.verdict} with {recorded.digest}: Tercet or the workload has changed"
+        )
+    save_run(run_folder, outcome, record, b"".join(trace_parts))
 
 
 @campaign.command("list", short_help="List the campaigns in a directory.")
@@ -782,7 +841,7 @@ def list_(folder: Path, as_json: bool) -> None:
     campaigns = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
     for path in campaigns:
         try:
-            summary = _summary_of(load_campaign(path))
+            summary = Summary.of_campaign(load_campaign(path))
         except ValueError as error:
             click.echo(f"warning: {error}", err=True)
             continue

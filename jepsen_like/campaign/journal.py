@@ -22,6 +22,8 @@ from tercet.net.common import portable
 from ..file_hints import file_hint
 from .plan import RunResult
 
+#: The summary page in a campaign's directory (``tercet.reports.run.campaign``).
+SUMMARY_PAGE: Final = "campaign.html"
 _STARTS: Final = "starts.jsonl"
 _RESULTS: Final = "campaign.jsonl"
 _SEVERITY: Final = {"valid": 0, "unknown": 1, "invalid": 2}
@@ -237,6 +239,7 @@ def open_journal(directory: Path, settings: Settings, seeds: range) -> Iterator[
                 if differences := _differences(stored.settings, settings):
                     raise ValueError(f"cannot resume {directory}: {differences}. Choose another --folder")
                 earlier = [outcome for outcome in stored.outcomes if outcome.seed in seeds]
+            (directory / SUMMARY_PAGE).unlink(missing_ok=True)  # this start outdates it
             _create_or_repair(directory / _STARTS)
             _append(directory / _STARTS, _Start(settings, (seeds[0], seeds[-1])))
             _create_or_repair(directory / _RESULTS)

@@ -173,8 +173,11 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
 
 def summary_lines(summary: Summary) -> list[str]:
     """Return the summary of a campaign in 4 to 8 lines."""
-    fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
-    features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
+    return [*total_lines(summary), *activity_lines(summary), *problem_lines(summary)]
+
+
+def total_lines(summary: Summary) -> list[str]:
+    """Return the lines on the verdicts and the size of a campaign."""
     verdicts = f"{summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
     runs = f"{counted(summary.runs, 'run')}: {verdicts}"
     operations = f"{summary.operations} operations"
@@ -183,10 +186,23 @@ def summary_lines(summary: Summary) -> list[str]:
     else:
         runs += f", {summary.mismatches} digest mismatches"
         operations += f", {summary.virtual_seconds:.0f} virtual s in {summary.cpu_seconds:.0f} CPU s"
-    lines = [runs, operations, f"faults fired: {fired or 'none'}", f"runs per feature: {features or 'none'}"]
+    return [runs, operations]
+
+
+def activity_lines(summary: Summary) -> list[str]:
+    """Return the lines on the faults and the features that the runs had."""
+    fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
+    features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
+    lines = [f"faults fired: {fired or 'none'}", f"runs per feature: {features or 'none'}"]
     if summary.client_statistics:
         counts = (f"{name.replace('_', ' ')} {count}" for name, count in summary.client_statistics.items())
         lines.append(f"shared clients: {', '.join(counts)}")
+    return lines
+
+
+def problem_lines(summary: Summary) -> list[str]:
+    """Return the lines on why a campaign is not valid."""
+    lines = []
     if summary.failing:
         lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
     if summary.missing:

@@ -26,7 +26,7 @@ from ..checkers.evidence import missing_campaign_evidence
 from ..checkers.verdict import Outcomes
 from .concrete import find_concrete
 from .dask_pool import DaskPool
-from .journal import SeedRange
+from .journal import SeedRange, StoredCampaign
 from .plan import Plan, Record, RunResult, run_plan, without_impossible_faults
 from .pool import NoWorkers, Pool
 from .shrink import SLACK_SECONDS, Reproduction, Shrunk, shrink_plan
@@ -81,6 +81,14 @@ class Summary(msgspec.Struct, kw_only=True):
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
     missing: list[SeedRange] = msgspec.field(default_factory=list)  # requested seeds without a result
+
+    @classmethod
+    def of_campaign(cls, stored: StoredCampaign) -> Summary:
+        """Return the totals of a stored campaign."""
+        summary = cls(missing=stored.missing())
+        for outcome in stored.outcomes:
+            summary.add(outcome)
+        return summary
 
     def add(self, outcome: RunResult) -> None:
         """Count one seed."""
@@ -305,7 +313,7 @@ def _checked_for_determinism(first: RunResult, second: RunResult) -> RunResult:
 
 def confirm(outcome: RunResult, pool: _Pool, target: Path | None) -> RunResult:
     """Run a failing plan again and save it in ``target``. A different result counts as nondeterminism."""
-    future = pool.submit(Job(outcome.plan, keep=str(target or "")))
+    future = pool.submit(Job(outcome.plan, wants_files=target is not None))
     again = _outcome_of(future)
     if target is not None and (files := future.result().files):
         write_files(target, files)

@@ -1,6 +1,7 @@
 """Store a run as a directory: its inputs, its history, its verdict and the command that replays it.
 
 CAMPAIGN/*.jsonl                 the settings, the seeds and their results (``journal``)
+CAMPAIGN/campaign.html           the summary, with links to the reports
 CAMPAIGN/seed-N/plan.json        every input of the run
                 outcome.json     digest, verdict and statistics
                 verdict.json     the checker's verdict with the failing core
@@ -53,13 +54,20 @@ def save_run(
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> None:
     """Write a run's directory, overwriting files of the same names."""
-    write_files(directory, run_files(str(directory), outcome, record, trace, logs=logs))
+    _remove_earlier_result(directory)
+    write_files(directory, run_files(outcome, record, trace, logs=logs))
 
 
 def save_plan(directory: Path, plan: Plan) -> None:
     """Write only the plan of a run, which is enough to replay and shrink it."""
-    (directory / "outcome.json").unlink(missing_ok=True)  # that of an interrupted attempt
+    _remove_earlier_result(directory)
     write_files(directory, {"plan.json": _indented_json(plan)})
+
+
+def _remove_earlier_result(directory: Path) -> None:
+    """Delete the files of an earlier attempt that would be taken for those of the next one."""
+    for name in ("outcome.json", "report.html", "run.trace", "hypothetical.trace"):
+        (directory / name).unlink(missing_ok=True)
 
 
 def _indented_json(value: object) -> bytes:
@@ -75,14 +83,13 @@ def write_files(directory: Path, files: Mapping[str, bytes]) -> None:
 
 
 def run_files(
-    directory: str,
     outcome: RunResult,
     record: Record,
     trace: bytes = b"",
     *,
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> dict[str, bytes]:
-    """Return the files of a run's directory by name. ``directory`` is the path used in the replay command."""
+    """Return the files of a run's directory by name. None of them names it, because it may be copied."""
     timeline = timeline_of(outcome, record.history, record.verdict)
     files = {
         "plan.json": _indented_json(outcome.plan),
@@ -99,7 +106,9 @@ def run_files(
         files[f"{name}.log"] = text
     if trace and outcome.is_hypothetical:
         files["hypothetical.trace"] = hypothetical_trace(trace, outcome.violations[0], record.result)
-    files["replay.txt"] = ("\n".join(describe_run(Path(directory), outcome, record)) + "\n").encode()
+    *description, replay_command = describe_run(Path(), outcome, record)
+    lines = [*description, '# "." is the directory of this file', replay_command, ""]
+    files["replay.txt"] = "\n".join(lines).encode()
     return files
 
 

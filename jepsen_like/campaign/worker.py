@@ -34,7 +34,7 @@ class Job(msgspec.Struct, frozen=True):
     """A plan and the outputs requested in addition to its result."""
 
     plan: Plan
-    keep: str = ""  # directory name for the run's files; "": do not return files
+    wants_files: bool = False  # those of the run's directory
     sources: str = ""  # required ``sources_digest``; "": any
     workload: bytes | None = None  # source of a user workload, whose file may not exist on the worker
     neighbors: dict[str, bytes] = {}  # sources of the modules that it imports, by relative path
@@ -87,13 +87,13 @@ def run_job(job: Job) -> JobResult:
 
 def _run_accepted_job(job: Job) -> JobResult:
     """Run a job's plan, and return its result with the files that the job requests."""
-    wants_files = bool(job.keep)
+    wants_files = job.wants_files
     trace_parts: list[bytes] = []
     with _local_workload(job) as plan:
         outcome, record = run_plan(plan, trace_parts.append if wants_files else None, explains=wants_files)
     if job.workload is not None:  # report the original path, not the temporary one
         outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
-    files = run_files(job.keep, outcome, record, b"".join(trace_parts)) if wants_files else {}
+    files = run_files(outcome, record, b"".join(trace_parts)) if wants_files else {}
     return JobResult(outcome, files)
 
 

@@ -9,15 +9,11 @@ from __future__ import annotations
 
 import base64
 import platform
-import re
 import shlex
 import textwrap
 import zlib
-from collections import defaultdict
 from collections.abc import Sequence
-from functools import cache
 from html import escape
-from importlib import resources
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,47 +22,51 @@ import msgspec
 from tercet.core import __version__
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.explanations import explain_verdict
-from tercet.jepsen_like.campaign.failure_timeline import INSTANT_NS
+from tercet.jepsen_like.campaign.journal import SUMMARY_PAGE
 from tercet.jepsen_like.campaign.known_issues import known_issue
 from tercet.jepsen_like.campaign.recorded_history import ExplainedHistory
 from tercet.jepsen_like.campaign.store import StoredRun, counted, load_run, write_files
 from tercet.jepsen_like.campaign.trust import trust_options
-from tercet.jepsen_like.history.format import History
-from tercet.net.telemetry.latencies import Latencies
-from tercet.net.telemetry.latency_plot import latency_plot
 from tercet.sim.recording.timeline import PanicEvent, ViolationEvent
 from tercet.sim.story.selection import Story, StoryLine, tell_story
 from tercet.sim.story.text import Labels
 
 from ..player.page import play_of, render_page
+from .campaign import render_campaign_page
 from .chart import NO_STEP, Bar, Row, Window, draw_chart
+from .latencies import latency_section
 from .load import load_section
 from .logs import log_table
 from .story import number_labels, render_stories
+from .template import asset, fill_template, folded_section
 from .timeline import Steps, event_rows, line_row, member_rows
 
 _ZOOM_THRESHOLD = 0.4  # a failure that spans less than this fraction of the run gets a zoomed chart
 _ZOOM_SECONDS = 0.002  # minimum margin
 _ZOOM_MARGIN = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
 _PAST_THE_END = 1.02  # keeps a violation at the end of the run visible
-_NS_PER_SECOND = 1e9
 _PANICS_MAX = 3
-_LATENCY_TITLE = "Operation latency by percentile"
 _LEAD_CHARACTERS = 300  # of the sentence below the title
 
 
 def write_report(directory: Path) -> Path:
-    """Write ``report.html`` into the directory of a stored run and return its path.
+    """Write the page of a stored run or of a campaign into its directory, and return the page's path.
 
     Raises:
-        ValueError: The directory does not contain a stored run.
+        ValueError: The directory contains neither.
     """
-    write_files(directory, {"report.html": render_report(load_run(directory), str(directory)).encode()})
-    return directory / "report.html"
+    if (directory / "outcome.json").exists():
+        name = "report.html"
+        page = render_report(load_run(directory))
+    else:
+        name = SUMMARY_PAGE
+        page = render_campaign_page(directory)
+    write_files(directory, {name: page.encode()})
+    return directory / name
 
 
-def render_report(run: StoredRun, name: str) -> str:
-    """Return the report as HTML. ``name`` is the run's directory as shown in the replay commands."""
+def render_report(run: StoredRun) -> str:
+    """Return the report as HTML. It does not name the run's directory, which may be copied."""
     outcome = run.outcome
     headline, guarantee = explain_verdict(outcome.verdict, outcome.violations)
     player = _player_of(run, headline)
@@ -80,14 +80,13 @@ def render_report(run: StoredRun, name: str) -> str:
     faults = event_rows((event for event in run.timeline if event.kind == "fault"), steps)
     whole_run = Window(0.0, max(outcome.virtual_seconds, 0.001) * _PAST_THE_END)
     logs = log_table(run.logs, _zoom_window(story_rows, whole_run) or whole_run, steps)
-    latencies = latency_plot(_latencies(run.history), _LATENCY_TITLE)
     lead, further_text = _lead_and_further_text(
         [str(violation) for violation in outcome.violations] or [outcome.reason]
     )
     reasons = (lead, _sentence(known_issue(outcome)))
     parts = {
         "TITLE": escape(headline),
-        "SCRIPT": _asset("page/script.js"),
+        "SCRIPT": asset("page/script.js"),
         "LOOK": outcome.verdict,
         "WHERE": escape(_run_summary(run)),
         "PROMISE": escape(guarantee),
@@ -97,9 +96,9 @@ def render_report(run: StoredRun, name: str) -> str:
         "STORY": story_html + player.hypothetical_link,
         "CHARTS": load_section(run.history, whole_run, _bands(story_rows, faults))
         + _charts(whole_run, story_rows, faults, player.members),
-        "APPENDIX": _folded_section("Member logs", logs)
-        + _folded_section("Latencies", latencies)
-        + _reproduction(run, name),
+        "APPENDIX": folded_section("Member logs", logs)
+        + folded_section("Latencies", latency_section(run.history))
+        + _reproduction(run),
         "PLAYER": player.page,
     }
     return fill_template("page/page.html", parts)
@@ -117,7 +116,7 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
     end = max(getattr(event, "end", None) or event.at for event in events)
     whole_run = Window(0.0, max(end, 0.001) * _PAST_THE_END, explained.clock.unit)
     has_real_times = bool(explained.clock.unit)  # otherwise the times are positions in the history
-    latencies = _latencies(history) if has_real_times else {}
+    latencies = latency_section(history) if has_real_times else ""
     lead, further_text = _lead_and_further_text([str(violation) for violation in explained.violations])
     size = f"{counted(len(history), 'operation')} of clients, and {len(history.nemesis)} of the nemesis"
     summary = f"{name} has {size}. Times are given {explained.clock.heading}."
@@ -132,9 +131,7 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
         "PANICS": "",
         "STORY": render_stories(explained.story, events, clock=explained.clock),
         "CHARTS": _charts(whole_run, story_rows, faults=[nemesis], members=()),
-        "APPENDIX": _folded_section(
-            "Latencies", latency_plot(latencies, _LATENCY_TITLE) if latencies else ""
-        ),
+        "APPENDIX": folded_section("Latencies", latencies),
         "PLAYER": "",
     }
     return fill_template("page/page.html", parts)
@@ -147,12 +144,7 @@ def _panics(run: StoredRun) -> str:
     return "".join(f"<pre>{escape(quote)}</pre>" for quote in quotes)
 
 
-def _folded_section(heading: str, html: str) -> str:
-    """Return a section that the reader can open, or "" if it would be empty."""
-    return f'<details class="folded"><summary>{heading}</summary>{html}</details>' if html else ""
-
-
-def _reproduction(run: StoredRun, name: str) -> str:
+def _reproduction(run: StoredRun) -> str:
     """Return the section with the replay commands, the plan and the versions."""
     plan = run.outcome.plan
     is_file = plan.main_workload.endswith(".py")
@@ -162,18 +154,11 @@ def _reproduction(run: StoredRun, name: str) -> str:
         ),
         "SIMULATED": "hidden" if plan.is_real else "",
         "REAL": "" if plan.is_real else "hidden",
-        "FOLDER": escape(shlex.quote(name)),
         "TRUST": escape("".join(f" {shlex.quote(word)}" for word in trust_options(plan))),
         "FILE": f" next to {escape(Path(plan.main_workload).name)}" if is_file else "",
         "PLAN": base64.b64encode(msgspec.json.format(msgspec.json.encode(plan))).decode(),
     }
     return fill_template("page/reproduce.html", parts)
-
-
-def fill_template(name: str, parts: dict[str, str]) -> str:
-    """Return a page of this package with its style, and with each ``%%KEY%%`` replaced by HTML."""
-    parts = {"STYLE": _asset("page/style.css"), **parts}
-    return re.sub("%%([A-Z]+)%%", lambda field: parts[field[1]], _asset(name))
 
 
 def _run_summary(run: StoredRun) -> str:
@@ -285,17 +270,6 @@ def _zoom_window(story_rows: Sequence[Row], whole_run: Window) -> Window | None:
     )
 
 
-def _latencies(history: History) -> dict[str, Latencies]:
-    """Return the latencies of the completed operations that took any time, by the name of their function."""
-    latencies: defaultdict[str, Latencies] = defaultdict(Latencies)
-    for operation in history.operations:
-        if operation.is_note:
-            continue
-        if operation.returned is not None and operation.returned - operation.invoke >= INSTANT_NS:
-            latencies[operation.f].record((operation.returned - operation.invoke) / _NS_PER_SECOND)
-    return dict(sorted(latencies.items()))
-
-
 def _identifying_rows(run: StoredRun) -> dict[str, str]:
     """Return the rows that identify a run, such as its seed. Rows without a value are omitted."""
     plan = run.outcome.plan
@@ -313,8 +287,3 @@ def _identifying_rows(run: StoredRun) -> dict[str, str]:
         "Versions": f"tercet {__version__}, Python {platform.python_version()}",
     }
     return {name: value for name, value in facts.items() if value}
-
-
-@cache
-def _asset(name: str) -> str:
-    return (resources.files(__package__) / name).read_text(encoding="utf-8").rstrip()

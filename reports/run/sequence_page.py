@@ -8,8 +8,8 @@ from __future__ import annotations
 import msgspec
 
 from ..player.modules import import_map, shared_style
-from .report import fill_template
 from .sequence import RunSequence
+from .template import fill_template
 
 
 def sequence_head() -> str:

@@ -120,7 +120,7 @@ def event_row(event: TimelineEvent, step: int = NO_STEP) -> Row:
             if event.end is None:
                 small += ", no response"
             elif event.end > event.at:
-                small += f", completed in {_format_duration(event.end - event.at)}"
+                small += f", completed in {format_duration(event.end - event.at)}"
         case RequestEvent():
             label = shortened(event.call, _REQUEST_CHARS)
             css_class = "suspect" if event.warning else ""
@@ -224,5 +224,6 @@ def line_row(line: StoryLine, labels: Labels, steps: Steps | None) -> Row:
     return Row(label=label, bars=bars, css_class=css_class, step=step)
 
 
-def _format_duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{round(seconds * 1000, 3):.3g} ms"
+def format_duration(seconds: float) -> str:
+    """Return a text such as "1.20 s" or "35 ms"."""
+    return f"{seconds:.2f} s" if seconds >= 0.9995 else f"{round(seconds * 1000, 3):.3g} ms"

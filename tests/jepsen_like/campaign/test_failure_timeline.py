@@ -73,7 +73,7 @@ def test_trace_and_report_show_the_holders_and_the_violation(shrunk: Path) -> No
     assert sum(": holds g/lock" in line for line in lines) >= 2
     (verdict,) = (line for line in lines if "verdict: invalid (lock): Mutual exclusion violated" in line)
     assert "at the same time" in verdict
-    page = render_report(run, "run")
+    page = render_report(run)
     assert len(re.findall(r'class="row suspect"><p><a [^>]*>c\d: holds', page)) >= 2
     assert '<i class="violation"' in page
 

@@ -111,7 +111,7 @@ def checked_report(outcome: RunResult, record: Record, truth: Truth, directory: 
     timeline = timeline_of(outcome, record.history, record.verdict)
     save_run(directory, outcome, record)
     stored = load_run(directory)
-    page = render_report(stored, "run")
+    page = render_report(stored)
     # Any call among the events can be in the story of some object.
     calls = [event for event in stored.timeline if isinstance(event, CallEvent)]
     assert calls

@@ -231,8 +231,9 @@ def test_real_failure_is_stored_reported_and_replayed(tmp_path: Path) -> None:
     assert load_run(kept).trace == b""
     page = write_report(kept).read_text()
     replay = ["replay", str(kept), "--trust", "etcd", "--trust", str(file)]
-    for text in (page, shown.output, (kept / "replay.txt").read_text()):
-        assert f"tercet campaign {' '.join(replay)}" in text
+    assert f"tercet campaign {' '.join(replay)}" in shown.output
+    for text in (page, (kept / "replay.txt").read_text()):
+        assert " ".join(replay[2:]) in text
     assert " on real processes in " in shown.output and "virtual" not in shown.output
     again = CliRunner().invoke(campaign, replay)
     assert again.exit_code == 1, again.output

@@ -66,7 +66,7 @@ def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     page = (run / "report.html").read_text()
     assert "<h1>Watch guarantee violated: " in page
     assert "the watch delivers progress notification at" in page
-    assert f"tercet campaign replay {run}" in page
+    assert "tercet campaign replay " in page and str(run) not in page
     parts = ["<h1>", 'id="story"', 'class="chart"', "<summary>Member logs", "<summary>Latencies"]
     assert sorted(parts, key=page.index) == parts
     assert page_lines(page) == terminal_lines((run / "replay.txt").read_text()) != []
@@ -159,7 +159,7 @@ def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -
     outcome: RunResult = msgspec.structs.replace(
         stored.outcome, checker=checker, violations=[Violation(checker, "a property", "<b>7</b> is missing")]
     )
-    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""), "run")
+    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""))
     assert "&lt;b&gt;7&lt;/b&gt; is missing." in page
     assert '<a href="#step-' not in page
 
@@ -278,7 +278,7 @@ def test_report_leads_with_one_short_sentence(run: Path) -> None:
     stored = load_run(run)
     violations = [Violation("crash", "uncaught Error", "word " * 200), Violation("driver", "rule", "second")]
     outcome = msgspec.structs.replace(stored.outcome, violations=violations)
-    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""), "run")
+    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""))
     (lead,) = re.findall(r'<div class="reason"><p>(.*?)</p></div>', page)
     assert len(lead) <= 300
     assert "word " * 199 in page.partition("<details>")[2] and "Rule: second." in page
@@ -288,7 +288,7 @@ def test_panic_is_quoted_at_the_top_and_in_the_story(run: Path) -> None:
     stored = load_run(run)
     panic = PanicEvent(at=0.0, host="n2", text="panic: <nil>\n  at main.run (main.go:34)")
     timeline = [stored.timeline[0], panic]
-    page = render_report(msgspec.structs.replace(stored, timeline=timeline, trace=b""), "run")
+    page = render_report(msgspec.structs.replace(stored, timeline=timeline, trace=b""))
     header = page.partition("</header>")[0]
     assert "n2 died at 0.000 s:\npanic: &lt;nil&gt;\n  at main.run (main.go:34)" in header
     assert page_lines(page)[0] == "0.000 n2 panic: <nil> at main.run (main.go:34)"

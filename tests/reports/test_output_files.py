@@ -1,0 +1,66 @@
+"""An option that names an output replaces only an earlier output of its own kind."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign.store import save_plan
+from tercet.jepsen_like.campaign_command import campaign
+from tercet.jepsen_like.explore_command import explore
+from tercet.reports.lab.commands import lab
+from tercet.reports.lessons.commands import lesson
+from tercet.reports.player.commands import trace
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trace_bytes: bytes) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.trace").write_bytes(trace_bytes)
+    Path("own.html").write_text("<!doctype html><h1>My page</h1>")
+    Path("own.py").touch()
+    save_plan(Path("run"), Plan.of(seed=1, nodes=1))
+
+
+def contents() -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [
+        (trace, "export run.trace -o run.trace"),
+        (trace, "export run.trace -o own.html"),
+        (lesson, "export majority --core none -o own.html"),
+        (lab, "check own.py"),
+        (explore, "--trace own.html"),
+        (campaign, "replay run/plan.json --trace run/plan.json"),
+        (campaign, "shrink run/plan.json --folder run"),
+        (campaign, "shrink run --folder ."),
+    ],
+)
+def test_input_or_foreign_file_is_not_overwritten(command: click.Command, arguments: str) -> None:
+    before = contents()
+    result = CliRunner().invoke(command, arguments.split())
+    assert result.exit_code == 2 and "is not overwritten" in result.stderr, result.output
+    assert contents() == before
+
+
+@pytest.mark.parametrize("form", ["html", "svg"])
+def test_export_replaces_an_empty_file_and_its_earlier_output(form: str) -> None:
+    Path("output").touch()
+    for title in ("first title", "second title"):
+        CliRunner().invoke(trace, ["export", "run.trace", "--format", form, "--title", title, "-o", "output"])
+        assert title in Path("output").read_text()
+
+
+def test_lab_deletes_the_page_of_an_earlier_failure() -> None:
+    CliRunner().invoke(trace, ["export", "run.trace", "-o", "server.html"])
+    Path("server.py").touch()
+    assert Path("server.html").exists()
+    CliRunner().invoke(lab, ["check", "server.py"])
+    assert not Path("server.html").exists()
