@@ -7,9 +7,9 @@ BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
 # What `make test-extended` needs in addition.
 DEBIAN_PACKAGES := nghttp2-client chromium postgresql redis-server gcc libc6-dev golang-go golang-etcd-server-dev prometheus \
-	bind9-dnsutils haproxy nginx dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter jq fuse3 e2fsprogs
+	bind9-dnsutils haproxy nginx dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter jq fuse3 e2fsprogs firefox-esr
 PROGRAMS := h2load chromium node npm psql redis-server cc prometheus dig haproxy nginx dnsperf named unbound dnsmasq pk12util prometheus-node-exporter jq \
-	fusermount3 mkfs.ext4
+	fusermount3 mkfs.ext4 firefox-esr
 # Debian installs HAProxy and nginx in a directory that is only on root's path.
 export PATH := $(PATH):/usr/sbin
 # etcd 3.4's v2 tests are built from Debian's sources with Debian's Go compiler.

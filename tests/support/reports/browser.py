@@ -9,6 +9,7 @@ import select
 import shutil
 import subprocess
 import time
+from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,9 @@ import pytest
 
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 needs_browser = pytest.mark.needs(PROGRAM or "chromium")
-_TIMEOUT_SECONDS = 300.0  # one script walks through all lessons, which takes a minute on a busy machine
+TIMEOUT_SECONDS = 300.0  # one script walks through all lessons, which takes a minute on a busy machine
 #: Collects a page's errors and warnings. Runs before the page's first script.
-_COLLECT_ERRORS = """
+COLLECT_ERRORS = """
 window.problems = [];
 addEventListener("error", (event) => problems.push(event.message));
 addEventListener("unhandledrejection", (event) => problems.push(String(event.reason)));
@@ -26,7 +27,22 @@ for (const name of ["error", "warn"]) console[name] = (...words) => problems.pus
 """
 
 
-class Browser:
+class Driver(ABC):
+    """The part of a browser's driver that does not depend on its protocol."""
+
+    @abstractmethod
+    def evaluate(self, expression: str) -> Any:
+        """Return the value of a JavaScript expression. An exception fails the test."""
+
+    def wait(self, expression: str) -> None:
+        """Wait until an expression is true."""
+        end = time.monotonic() + TIMEOUT_SECONDS
+        while not self.evaluate(expression):
+            assert time.monotonic() < end, f"timed out waiting for: {expression}"
+            time.sleep(0.02)
+
+
+class Browser(Driver):
     """A browser with one page. Use as a context manager."""
 
     def __init__(self, profile: Path, width: int = 1440, height: int = 900) -> None:
@@ -52,7 +68,7 @@ class Browser:
         attached = self._call("Target.attachToTarget", {"targetId": target, "flatten": True})
         self._session: str | None = attached["sessionId"]
         self._call("Page.enable", {})
-        self._call("Page.addScriptToEvaluateOnNewDocument", {"source": _COLLECT_ERRORS})
+        self._call("Page.addScriptToEvaluateOnNewDocument", {"source": COLLECT_ERRORS})
         self.emulate(width, height)
 
     def __enter__(self) -> Browser:
@@ -60,7 +76,7 @@ class Browser:
 
     def __exit__(self, *_: object) -> None:
         self._process.terminate()
-        self._process.wait(timeout=_TIMEOUT_SECONDS)
+        self._process.wait(timeout=TIMEOUT_SECONDS)
         os.close(self._input)
         os.close(self._output)
 
@@ -71,18 +87,10 @@ class Browser:
         self.wait(f"document.readyState === 'complete' && location.href.startsWith({json.dumps(document)})")
 
     def evaluate(self, expression: str) -> Any:
-        """Return the value of a JavaScript expression. An exception fails the test."""
         parameters = {"expression": expression, "returnByValue": True, "awaitPromise": True}
         result = self._call("Runtime.evaluate", parameters)
         assert "exceptionDetails" not in result, result["exceptionDetails"]
         return result["result"].get("value")
-
-    def wait(self, expression: str) -> None:
-        """Wait until an expression is true."""
-        end = time.monotonic() + _TIMEOUT_SECONDS
-        while not self.evaluate(expression):
-            assert time.monotonic() < end, f"timed out waiting for: {expression}"
-            time.sleep(0.02)
 
     def press(self, key: str, modifiers: int = 0) -> None:
         """Press a key, by its DOM name."""
@@ -123,7 +131,7 @@ class Browser:
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._buffer:
-            ready, _, _ = select.select([self._output], [], [], _TIMEOUT_SECONDS)
+            ready, _, _ = select.select([self._output], [], [], TIMEOUT_SECONDS)
             assert ready, "timed out waiting for the browser"
             part = os.read(self._output, 1 << 16)
             assert part, "the browser closed the pipe"

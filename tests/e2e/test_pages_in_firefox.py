@@ -1,0 +1,98 @@
+"""The main path of each page works in Firefox. The other tests of the pages use Chromium."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tercet.reports.lessons.lesson import load_lesson
+from tercet.reports.lessons.runner import play_lesson, play_view
+from tercet.reports.player.page import render_page
+
+from tests.support.e2e.console_page import CONTENT, TEXT, put, stored
+from tests.support.e2e.processes import Cluster, wait_until
+from tests.support.reports.firefox import Firefox, needs_firefox, open_firefox
+from tests.support.reports.run.sequence_runs import long_run, page_of
+from tests.support.reports.run.small_campaign import write_campaign
+
+pytestmark = needs_firefox
+
+RIGHT_ARROW = "\ue014"
+
+
+@pytest.fixture(scope="module")
+def firefox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Firefox]:
+    with open_firefox(tmp_path_factory.mktemp("profile")) as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(firefox: Firefox) -> Iterator[Firefox]:
+    firefox.resize(1280, 720)
+    yield firefox
+    firefox.open("about:blank")
+
+
+def first(selector: str, text: str = "") -> str:
+    """Return an expression for the first element that matches, and whose text starts with ``text``."""
+    elements = f"[...document.querySelectorAll({json.dumps(selector)})]"
+    return f"{elements}.find((element) => element.textContent.startsWith({json.dumps(text)}))"
+
+
+def assert_fits_a_phone_without_errors(page: Firefox) -> None:
+    page.resize(390, 844)
+    page.wait("innerWidth === 390 && document.documentElement.scrollWidth <= 390")
+    assert page.evaluate("problems") == []
+
+
+def test_console_shows_the_leader_and_edits_a_key(page: Firefox, tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, flags=["--enable-ui"]) as cluster:
+        [member] = cluster.members
+        put(member, "color", "red")
+        page.open(f"http://{member.endpoint}/ui")
+        page.wait(f"/leader/i.test({TEXT})")
+        page.click(first("nav a", "Keys"))
+        page.click(first("[role=treeitem]", "color"))
+        page.wait(f"{CONTENT} === 'red'")
+        page.click(first("#writes"))
+        page.click(first("button", "Edit"))
+        page.click(first("dialog textarea"))
+        page.type("dish")
+        page.click(first("dialog button", "Save"))
+        wait_until("the edited value", lambda: stored(member, "color") == b"reddish")
+        page.wait(f"{CONTENT} === 'reddish'")
+        assert_fits_a_phone_without_errors(page)
+
+
+def test_lesson_advances_to_its_last_stop(page: Firefox, tmp_path: Path) -> None:
+    play = play_view(play_lesson(load_lesson("election")))
+    (tmp_path / "lesson.html").write_text(render_page([play]), encoding="utf-8")
+    page.open((tmp_path / "lesson.html").as_uri())
+    page.wait("document.body.dataset.stop === '0'")
+    stops = sum(len(stage.stops) + bool(stage.question) for stage in play.stages)
+    for stop in range(1, stops):
+        page.type(RIGHT_ARROW)
+        page.wait(f"document.body.dataset.stop === '{stop}'")
+    assert_fits_a_phone_without_errors(page)
+
+
+def test_campaign_links_to_a_report_whose_player_opens(page: Firefox, tmp_path: Path) -> None:
+    page.open((write_campaign(tmp_path) / "campaign.html").as_uri())
+    page.click(first(".runs a"))
+    page.wait("location.pathname.endsWith('report.html') && document.readyState === 'complete'")
+    assert page.evaluate(f"{first('.folder')}.textContent") == f"{tmp_path}/seed-2/"
+    page.click(first(".row.member .leader"))
+    page.wait("Number(document.querySelector('iframe').contentDocument?.body?.dataset.step) > 0")
+    page.click(first("#player button"))
+    page.wait("!document.getElementById('player').open")
+    assert_fits_a_phone_without_errors(page)
+
+
+def test_page_of_a_failed_test_draws_its_messages(page: Firefox, tmp_path: Path) -> None:
+    (tmp_path / "test.html").write_text(page_of(long_run(20)), encoding="utf-8")
+    page.open((tmp_path / "test.html").as_uri())
+    page.wait("document.querySelectorAll('#diagram .flight').length > 0")
+    assert_fits_a_phone_without_errors(page)
