@@ -85,6 +85,10 @@ def test_layout_does_not_overflow_in_either_color_scheme(page: Browser, width: i
         assert page.evaluate("document.documentElement.scrollWidth") <= width
     dark = page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(20, 20, 27)"
     assert dark == (scheme == "dark")
+    for player_scheme in ("dark", "light"):
+        page.emulate(width, 844, player_scheme)
+        player = "document.getElementById('player')?.contentDocument?.documentElement"
+        page.wait(f"{player}?.dataset.theme === '{player_scheme}'")
     page.emulate(1440, 900, "light")
 
 

@@ -19,6 +19,7 @@ from tests.support.e2e.console_page import (
     OUTCOME,
     TEXT,
     allow_changes,
+    assert_fits,
     call,
     click,
     expect,
@@ -29,7 +30,7 @@ from tests.support.e2e.console_page import (
     stored,
     visit,
 )
-from tests.support.e2e.damage import cluster_with_peers, damage, damage_and_repair
+from tests.support.e2e.damage import cluster_with_peers, damage
 from tests.support.e2e.processes import Cluster, Member, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.plugins.tiers import nightly_except
@@ -222,17 +223,26 @@ def test_no_indefinite_error_of_a_member_counts_as_a_failure(cluster: Cluster, p
     assert is_definite(rpc_errors.NO_LEADER) and is_definite(rpc_errors.PERMISSION_DENIED)
 
 
-def test_summary_warns_of_a_kept_copy_and_of_a_damaged_member(page: Browser, tmp_path: Path) -> None:
+def test_summary_warns_of_a_repair_a_kept_copy_and_a_damaged_member(page: Browser, tmp_path: Path) -> None:
     summary = "document.getElementById('summary')"
     with cluster_with_peers(tmp_path, "--enable-ui") as cluster:
         observer, _, member = cluster.members
         visit(page, observer, "members")
         expect(page, f"{summary}.className === 'summary good'")
 
-        damage_and_repair(cluster, member)
+        damage(member)
+        advice = "n3 has found damage in its database, and has removed itself for a repair. Start it again"
+        for part in ("summary", "events"):
+            expect_text(page, advice, f"document.getElementById('{part}').innerText")
+        assert_fits(page)
+        visit(page, observer, "members")
+        expect_text(page, "n3 is among the peers, but is not a member")
+        wait_until(f"{member.name} exits", lambda: not member.running())
+        member.start()
         expect_text(page, "Healthy: 3 of 3")
         expect_text(page, f"n3 keeps damaged data in {member.data_dir}/member.damaged")
         expect(page, f"{summary}.className === 'summary warn'")
+        assert "Start it again" not in page.evaluate(f"{summary}.innerText")
 
         damage(member)
         expect_text(page, "Degraded: 3 of 3 voters up, 1 damaged")

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from tercet.core.members import RemovalReason
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.replica.replica import Replica
 from tercet.net.replica.reports import ReportQuery
@@ -49,6 +50,8 @@ class ClusterView(msgspec.Struct):
     summary: str  # without the warnings
     warnings: Sequence[str]
     members: list[MemberView]
+    removed_for_repair: list[str]  # the IDs of the damaged members that have ever removed themselves
+    absent: list[str]  # the names that all members have in their ``--peers``, but that no member has
 
 
 def state_of(report: MemberReport) -> dict[str, Any]:
@@ -63,6 +66,15 @@ def state_of(report: MemberReport) -> dict[str, Any]:
         "commit": report.commit_index,
         "applied": report.applied_index,
     }
+
+
+def _absent_names(replica: Replica) -> list[str]:
+    members = replica.members()
+    names = {name for member in members for name in member.peers}
+    for member in members:
+        names.intersection_update(member.peers)
+        names.discard(member.name)
+    return sorted(names)
 
 
 class Overview:
@@ -112,6 +124,7 @@ class Overview:
             )
             for member in members
         ]
+        reasons = replica.machine.members.removal_reasons
         return ClusterView(
             cluster=f"{replica.cluster_id:x}",
             responder=f"{replica.member_id:x}",
@@ -122,4 +135,8 @@ class Overview:
             summary=health.summary.removesuffix(" ".join(health.warnings)).rstrip(),
             warnings=health.warnings,
             members=member_views,
+            removed_for_repair=[
+                f"{member:x}" for member in reasons if reasons[member] is RemovalReason.REPAIR
+            ],
+            absent=_absent_names(replica),
         )

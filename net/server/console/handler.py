@@ -16,8 +16,8 @@ from typing import Final, TypeAlias
 import msgspec
 
 from tercet.core import rpc_errors
-from tercet.core.auth.authorize import check_admin, check_user
-from tercet.core.auth.values import READ
+from tercet.core.auth.authorize import check_admin, check_machine_state, check_user
+from tercet.core.auth.values import READ, Identity
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
 from tercet.net.config.member_config import MemberConfig
@@ -33,6 +33,7 @@ from ..http.protocol import Headers
 from .cluster_status import Overview
 from .live_trace import Player, Recordings
 from .local_state import LISTED_MAX, confirm_state, read_status, summarize_leases
+from .machine_state import list_rows
 
 #: The directory of the page's ES modules. They inherit the nonce of the script element that imports them.
 SCRIPTS_PATH: Final = "/ui/scripts/"
@@ -143,14 +144,14 @@ class Console:
     async def _cluster(self, world: World, request: Request) -> Response:
         return Response(200, [JSON, *_PRIVATE_HEADERS], await self.overview.gather(world))
 
-    def _user_of(self, request: Request) -> str:
-        return self._authenticator.identify(_Credentials(metadata_of(request))).name
+    def _identify(self, request: Request) -> Identity:
+        return self._authenticator.identify(_Credentials(metadata_of(request)))
 
     async def _status(self, world: World, request: Request) -> Response:
         """Return a ``ReadStatus``."""
         is_current = await confirm_state(world.clock, self._replica)
         status = read_status(
-            self._replica, self._user_of(request), is_current=is_current, has_v2=self._has_v2
+            self._replica, self._identify(request).name, is_current=is_current, has_v2=self._has_v2
         )
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(status))
 
@@ -159,14 +160,27 @@ class Console:
         limit = request.query.get("limit", [""])[0]
         if not re.fullmatch("[0-9]{1,4}", limit) or int(limit) > LISTED_MAX:
             return plain_error(400, f"limit must be a number from 0 to {LISTED_MAX}")
-        user = self._user_of(request)
+        user = self._identify(request)
 
         def may_read(key: bytes) -> bool:
             auth = self._replica.machine.auth
-            return not auth.enabled or auth.permits(user, key, b"", READ)
+            return not auth.enabled or auth.permits(user.name, key, b"", READ)
 
-        summary = await summarize_leases(self._replica, may_read, int(limit))
+        def may_inspect(machine: str) -> bool:
+            return check_machine_state(self._replica.machine.auth, user, machine) is None
+
+        summary = await summarize_leases(self._replica, may_read, may_inspect, int(limit))
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(summary))
+
+    async def _rows(self, world: World, request: Request) -> Response:
+        """Return the ``BucketedRows`` of ``?table=MACHINE.FIELD``."""
+        machine, _, field = request.query.get("table", [""])[0].rpartition(".")
+        state = self._replica.machine
+        denial = check_machine_state(state.auth, self._identify(request), machine)
+        if denial is not None:
+            raise denial
+        rows = await list_rows(state.custom.groups, machine, field)
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(rows))
 
     def _static_file(self, world: World, request: Request) -> Response:
         """Serve a script, or the page with a new nonce for its content security policy."""
@@ -233,6 +247,7 @@ ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("GET", "/ui/cluster"): (check_user, Console._cluster),
     ("GET", "/ui/status"): (check_user, Console._status),
     ("GET", "/ui/leases"): (check_user, Console._leases),
+    ("GET", "/ui/rows"): (check_user, Console._rows),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),
     ("GET", "/ui/raft/view"): (check_admin, Console._raft),

@@ -7,6 +7,7 @@ request per lease. IDs, revisions and indexes are decimal strings, because JavaS
 from __future__ import annotations
 
 import heapq
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -20,11 +21,14 @@ from tercet.net.replica.replica import Replica
 from tercet.net.world import Clock
 
 from ..report_timeout import report_timeout
+from .machine_state import Worker, find_workers, machine_names
 
 #: The most leases, and the most locks and elections, in one response.
 LISTED_MAX: Final = 1000
 #: The leases and keys that a scan visits before it lets other tasks run.
 _VISITS_PER_STEP: Final = 1000
+#: A node of a spread block has the key of a contender for this name: see ``client.recipes.spread.view``.
+_SPREAD_QUEUE: Final = re.compile(rb"tercet/spread/[^/]+/nodes")
 
 
 class ReadStatus(msgspec.Struct):
@@ -37,21 +41,25 @@ class ReadStatus(msgspec.Struct):
     readable: list[tuple[bytes, bytes]]  # the user's ranges in order, as ``key`` and ``range_end``
 
 
-class ListedLease(msgspec.Struct):
+class ListedLease(msgspec.Struct, omit_defaults=True):
     """A lease whose keys the user may all read."""
 
     id: str
     key_count: int
     first_key: bytes  # empty if it has no keys
+    workers: list[Worker] = []  # in the state machines that the user may inspect
 
 
-class LeaseSummary(msgspec.Struct):
-    """The first leases by ID, and the first names of locks and elections. The counts include all."""
+class LeaseSummary(msgspec.Struct, omit_defaults=True):
+    """The first leases by ID, names of locks and elections, and spread blocks. The counts include all."""
 
     leases: list[ListedLease]
     lease_count: int
     queues: list[bytes]
     queue_count: int
+    spreads: list[bytes] = []  # the prefix of each block's keys
+    spread_count: int = 0
+    hides_workers: bool = False  # the user may not inspect some state machine
 
 
 class _ScannedLease(NamedTuple):
@@ -82,8 +90,36 @@ def read_status(replica: Replica, user: str, *, is_current: bool, has_v2: bool) 
     return ReadStatus(is_current, str(replica.machine.revision), str(replica.applied_index), has_v2, ranges)
 
 
-async def summarize_leases(replica: Replica, may_read: Callable[[bytes], bool], limit: int) -> LeaseSummary:
-    """Scan all leases, and list up to ``limit`` of them and of the locks and elections.
+async def summarize_leases(
+    replica: Replica, may_read: Callable[[bytes], bool], may_inspect: Callable[[str], bool], limit: int
+) -> LeaseSummary:
+    """List up to ``limit`` leases, locks and elections, and spread blocks.
+
+    Args:
+        may_read: Returns whether the user may read a key.
+        may_inspect: Returns whether the user may inspect the state machine with a name.
+    """
+    leases, names = await _scan_leases(replica, may_read)
+    spreads = {name for name in names if _SPREAD_QUEUE.fullmatch(name)}
+    queues = names - spreads
+    first_leases = heapq.nsmallest(limit, leases)
+    groups = dict(replica.machine.custom.groups)
+    workers = await find_workers(groups, [lease.id for lease in first_leases], may_inspect)
+    return LeaseSummary(
+        leases=[ListedLease(str(lease), count, key, workers[lease]) for lease, count, key in first_leases],
+        lease_count=len(leases),
+        queues=heapq.nsmallest(limit, queues),
+        queue_count=len(queues),
+        spreads=[name.removesuffix(b"nodes") for name in heapq.nsmallest(limit, spreads)],
+        spread_count=len(spreads),
+        hides_workers=not all(map(may_inspect, machine_names(groups))),
+    )
+
+
+async def _scan_leases(
+    replica: Replica, may_read: Callable[[bytes], bool]
+) -> tuple[list[_ScannedLease], set[bytes]]:
+    """Return the leases, and the names for which they contend.
 
     By the convention of etcd's recipes, a key ``NAME/ID`` that is attached to the lease with that hexadecimal
     ID is a contender for the lock or election ``NAME``. Leases can change during the scan.
@@ -109,7 +145,4 @@ async def summarize_leases(replica: Replica, may_read: Callable[[bytes], bool], 
                 await trio.lowlevel.checkpoint()
         if len(readable_keys) == len(keys):
             leases.append(_ScannedLease(lease.id, len(keys), min(keys, default=b"")))
-    listed = [
-        ListedLease(str(lease_id), count, key) for lease_id, count, key in heapq.nsmallest(limit, leases)
-    ]
-    return LeaseSummary(listed, len(leases), heapq.nsmallest(limit, queue_names), len(queue_names))
+    return leases, queue_names

@@ -77,9 +77,13 @@ def visit(page: Browser, member: Member, fragment: str) -> None:
 
 
 def click(page: Browser, text: str) -> None:
-    """Wait for the button whose label starts with ``text`` and click it. A dialog hides the other buttons."""
+    """Wait for the button whose label is ``text``, or else starts with it, and click it.
+
+    A dialog hides the other buttons.
+    """
     buttons = "[...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button')]"
-    find = f"{buttons}.find(button => button.textContent.startsWith({json.dumps(text)}))"
+    exact = f"{buttons}.find(button => button.textContent === {json.dumps(text)})"
+    find = f"({exact} ?? {buttons}.find(button => button.textContent.startsWith({json.dumps(text)})))"
     expect(page, find)
     page.evaluate(f"{find}.click()")
 
@@ -101,3 +105,33 @@ def log_in(page: Browser, user: str, password: str) -> None:
     page.type(password)
     page.press("Enter")
     expect(page, "!document.querySelector('form.login')")
+
+
+def point_at(page: Browser, element: str) -> tuple[float, float]:
+    """Move the mouse to the center of an element, and return that point."""
+    expect(page, element)
+    page.evaluate(f"{element}.scrollIntoView({{block: 'center'}})")
+    box = page.evaluate(f"{element}.getBoundingClientRect().toJSON()")
+    point = (box["x"] + box["width"] / 2, box["y"] + box["height"] / 2)
+    _send_mouse_event(page, "mouseMoved", point)
+    return point
+
+
+def click_at(page: Browser, point: tuple[float, float], number: int = 1) -> None:
+    """Click with the mouse. The second click of a double click has the ``number`` 2."""
+    for kind in ("mousePressed", "mouseReleased"):
+        _send_mouse_event(page, kind, point, button="left", clickCount=number)
+
+
+def _send_mouse_event(page: Browser, kind: str, point: tuple[float, float], **fields: object) -> None:
+    x, y = point
+    page._call("Input.dispatchMouseEvent", {"type": kind, "x": x, "y": y, **fields})
+
+
+def assert_fits(page: Browser) -> None:
+    """Assert that neither the page nor its dialog scrolls sideways, on a phone and on a laptop."""
+    boxes = "[document.documentElement, document.getElementById('dialog')]"
+    for width, height in ((390, 844), (1280, 720)):
+        page.emulate(width, height)
+        assert page.evaluate(f"{boxes}.every(box => box.scrollWidth <= box.clientWidth)"), width
+    assert page.evaluate("problems") == []

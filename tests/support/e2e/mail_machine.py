@@ -1,4 +1,4 @@
-"""The job table of ``docs/state-machine-operations.md``, and one with string keys, on real members."""
+"""The job table of ``docs/state-machine-operations.md``, one with string keys and one with a rate."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import tercet
 
 MAIL_FLAGS = ["--machine", f"{__file__}:Mail"]
 DIGEST_FLAGS = ["--machine", f"{__file__}:Digests"]
+CRAWLER_FLAGS = ["--machine", f"{__file__}:Crawler"]
 
 
 class Mail(tercet.StateMachine):
@@ -31,3 +32,13 @@ class Digests(tercet.StateMachine):
     @tercet.command
     def add(self, user: str) -> None:
         self.pending.add(user, None)
+
+
+class Crawler(tercet.StateMachine):
+    sites: tercet.Table[str, None]
+    visits: tercet.JobTable[int, None] = tercet.job_options(rate=1 / 3600)
+
+    @tercet.command
+    def add(self, number: int, site: str) -> None:
+        self.sites[site] = None
+        self.visits.add(number, None)

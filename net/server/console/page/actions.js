@@ -1,16 +1,18 @@
 // Runs the user's actions and reports their outcomes. A change has failed only if its error is definite.
 // After any other error, such as a timeout, its outcome is unknown.
+// Notices and dialogs have the `signal` of their session, and only that session's user ever sees them.
 
 import { button, byId, h } from "./dom.js";
-import { refresh } from "./screen.js";
+import { redraw, refresh } from "./screen.js";
 import { session } from "./session.js";
 
 const NOTICE_MS = 6000;
-let noticeTimer = 0;
-/** The user who opened the dialog. */
-let dialogOwner = "";
-/** Whether the dialog is hidden until the next login. */
-let isDialogSuspended = false;
+/** `{element, signal}`, or null. */
+let notice = null;
+/** The open dialog as `{form, signal}`, or null. During a login, it is not in the page. */
+let openDialog = null;
+/** The names of the actions that are running, or whose effects the view does not show yet. */
+const pendingActions = new Set();
 
 /** A change that has had no effect, because the data is not what the user saw. */
 export class Conflict extends Error {
@@ -23,14 +25,48 @@ export class Conflict extends Error {
   }
 }
 
+function isVisible(part) {
+  return part !== null && !part.signal.aborted && !session.needsLogin;
+}
+
+function drawNotice() {
+  byId("notice").replaceChildren(isVisible(notice) ? notice.element : "");
+}
+
+function drawDialog() {
+  const dialog = byId("dialog");
+  dialog.close();
+  dialog.replaceChildren(isVisible(openDialog) ? openDialog.form : "");
+  if (isVisible(openDialog)) dialog.showModal();
+  // Escape closes the dialog. The call above causes this event too, but later.
+  dialog.onclose = () => !dialog.open && isVisible(openDialog) && closeDialog();
+}
+
+/** Hide the notice and the dialog during a login, and show them again if the same user logs in. */
+export function adaptActionsToSession() {
+  drawNotice();
+  drawDialog();
+}
+
 /** Show a message. Unless its kind is "good", it stays until it is dismissed or replaced. */
-export function showNotice(text, kind = "") {
-  const dismiss = () => byId("notice").replaceChildren();
-  clearTimeout(noticeTimer);
-  byId("notice").replaceChildren(
-    h("p", { class: kind }, text, kind !== "good" && button("Dismiss", dismiss)),
-  );
-  if (kind === "good") noticeTimer = setTimeout(dismiss, NOTICE_MS);
+export function showNotice(text, kind = "", signal = session.signal) {
+  if (signal.aborted) return;
+  const element = h("p", { class: kind }, text, kind !== "good" && button("Dismiss", dismiss));
+  function dismiss() {
+    if (notice?.element !== element) return;
+    notice = null;
+    drawNotice();
+  }
+  notice = { element, signal };
+  drawNotice();
+  if (kind === "good") setTimeout(dismiss, NOTICE_MS);
+}
+
+/** Cancel the second click of a double click on an action. By then, another action may be in its place. */
+export function ignoreDoubleClick(event) {
+  if (event.detail < 2 || !event.target.closest("[data-action], dialog button")) return;
+  event.preventDefault();
+  event.stopPropagation();
 }
 
 function describeError(action, error) {
@@ -38,54 +74,52 @@ function describeError(action, error) {
   return `${action}: outcome unknown (${error.message}). It may have taken effect, or do so later.`;
 }
 
-/** Make a change that needs no dialog. `action` names it, as in "Promoting n4". */
-export async function change(action, act) {
-  showNotice(`${action} ...`);
-  try {
-    await act();
-    showNotice(`${action} succeeded.`, "good");
-  } catch (error) {
-    showNotice(describeError(action, error), error.isDefinite ? "bad" : "warn");
+/** `describe(error)` returns the text and the kind of a notice. */
+function actionButton(label, action, act, describe, attributes) {
+  async function run() {
+    if (pendingActions.has(action)) return;
+    const { signal } = session;
+    pendingActions.add(action);
+    redraw();
+    showNotice(`${action} ...`);
+    try {
+      await act();
+      showNotice(`${action} succeeded.`, "good", signal);
+    } catch (error) {
+      showNotice(...describe(error), signal);
+    }
+    await refresh();
+    pendingActions.delete(action);
+    redraw();
   }
-  refresh();
+  // With `disabled`, the button would lose the focus.
+  const state = { "data-action": true, "aria-disabled": String(pendingActions.has(action)) };
+  return button(label, run, { ...state, ...attributes });
 }
 
-/** Run an action that changes nothing in the cluster, so that every error is a failure. */
-export async function save(action, act) {
-  showNotice(`${action} ...`);
-  try {
-    await act();
-    showNotice(`${action} succeeded.`, "good");
-  } catch (error) {
-    showNotice(`${action} failed: ${error.message}.`, "bad");
-  }
+/** Return the button for a change that needs no dialog. `action` names it, as in "Promoting n4". */
+export function changeButton(label, action, act, attributes = {}) {
+  const describe = (error) => [describeError(action, error), error.isDefinite ? "bad" : "warn"];
+  return actionButton(label, action, act, describe, attributes);
 }
 
-function discardDialog() {
-  isDialogSuspended = false;
-  byId("dialog").close();
-  byId("dialog").replaceChildren();
+/** Return the button for an action that changes nothing in the cluster, so that every error is a failure. */
+export function saveButton(label, action, act) {
+  return actionButton(label, action, act, (error) => [`${action} failed: ${error.message}.`, "bad"]);
 }
 
-/** Hide the dialog during a login, and show it again, with its text, if the same user logs in. */
-export function adaptDialogToSession() {
-  const dialog = byId("dialog");
-  if (session.needsLogin) {
-    isDialogSuspended = dialog.open;
-    dialog.close();
-  } else if (isDialogSuspended) {
-    isDialogSuspended = false;
-    if (dialogOwner === "" || dialogOwner === session.user) dialog.showModal();
-    else discardDialog();
-  }
+/** Return a text without the differences that a reader cannot see, or can easily miss. */
+function appearanceOf(text) {
+  const visible = text.normalize().replace(/\p{Cf}/gu, "");
+  return visible.replace(/\s+/g, " ").trim();
 }
 
 function confirmationField(expected, submit) {
   function oninput(event) {
-    submit.disabled = event.target.value !== expected;
+    submit.disabled = appearanceOf(event.target.value) !== appearanceOf(expected);
   }
   submit.disabled = true;
-  const input = h("input", { autocomplete: "off", spellcheck: "false", oninput });
+  const input = h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", oninput });
   return h(
     "label",
     {},
@@ -96,21 +130,28 @@ function confirmationField(expected, submit) {
   );
 }
 
+function closeDialog() {
+  openDialog = null;
+  drawDialog();
+}
+
 /**
  * Make a change from a dialog. After an error, the dialog stays open with what the user has typed.
  * @param {object} options
  * @param {string} options.title
  * @param {*} options.content The dialog's text and fields.
  * @param {string} options.label Of the submit button.
- * @param {string} options.action As for `change`.
+ * @param {string} options.action As for `changeButton`.
  * @param {(hasUnknownAttempt: boolean) => Promise<*>} options.act Makes the change. The user may repeat it.
+ * @param {(result: *) => string} [options.describeResult] Returns the notice for the result of `act`.
  * @param {string} [options.confirmation] What the user must type, for an irreversible change.
  */
-export function changeInDialog({ title, content, label, action, act, confirmation }) {
-  const dialog = byId("dialog");
+export function changeInDialog({ title, content, label, action, act, describeResult, confirmation }) {
+  const { signal } = session;
   const submit = h("button", { type: "submit", class: confirmation ? "danger" : "main" }, label);
   const outcome = h("div", { id: "outcome", role: "alert" });
-  let isPending = false;
+  // The user can close the dialog, and open another, while a request is pending.
+  const isOpen = () => openDialog?.form.contains(outcome);
   let hasUnknownAttempt = false;
 
   function report(error) {
@@ -121,33 +162,30 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
     hasUnknownAttempt ||= !error.isDefinite;
     const kind = hasUnknownAttempt ? "warn" : "bad";
     outcome.replaceChildren(h("p", { class: kind }, text), error.details ?? "");
-    // The user can close the dialog, and open another, while a request is pending.
-    if (!dialog.open || !outcome.isConnected) showNotice(text, kind);
+    if (!isOpen()) showNotice(text, kind, signal);
   }
 
   async function onsubmit(event) {
     event.preventDefault();
-    if (isPending) return;
-    isPending = true;
+    if (submit.ariaDisabled === "true") return;
+    submit.ariaDisabled = "true";
     outcome.replaceChildren(
       h("p", { class: "quiet" }, `${action} ... Closing this dialog does not undo it.`),
     );
     try {
-      await act(hasUnknownAttempt);
-      if (outcome.isConnected) discardDialog();
-      showNotice(`${action} succeeded.`, "good");
+      const result = await act(hasUnknownAttempt);
+      if (isOpen()) closeDialog();
+      showNotice(describeResult?.(result) ?? `${action} succeeded.`, "good", signal);
     } catch (error) {
       report(error);
     }
-    isPending = false;
+    submit.ariaDisabled = "false";
     refresh();
   }
 
-  const close = button("Close", () => dialog.close());
   const heading = h("h2", { id: "dialog-title" }, title);
   const proof = confirmation ? confirmationField(confirmation, submit) : null;
-  const buttons = h("div", { class: "row end" }, close, submit);
-  dialog.replaceChildren(h("form", { onsubmit }, heading, content, proof, outcome, buttons));
-  dialogOwner = session.user;
-  dialog.showModal();
+  const buttons = h("div", { class: "row end" }, button("Close", closeDialog), submit);
+  openDialog = { form: h("form", { onsubmit }, heading, content, proof, outcome, buttons), signal };
+  drawDialog();
 }

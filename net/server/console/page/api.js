@@ -11,6 +11,7 @@ const BODY_TIMEOUT_MS = 60_000;
 export const INVALID_ARGUMENT = 3;
 export const NOT_FOUND = 5;
 export const PERMISSION_DENIED = 7;
+export const FAILED_PRECONDITION = 9;
 export const OUT_OF_RANGE = 11;
 export const UNAVAILABLE = 14;
 const UNKNOWN = 2;
@@ -61,7 +62,7 @@ function errorOf(text) {
 }
 
 /**
- * Send a request and read the whole response. A rejected token ends the session.
+ * Send a request and read the whole response. A rejected token ends the session. A change of user cancels it.
  * @param {string} path
  * @param {{body?: string, signal?: AbortSignal, headers?: object}} options
  *   With a body, the method is POST.
@@ -86,7 +87,7 @@ export async function request(path, { body, signal, headers } = {}) {
       headers: allHeaders,
       body,
       cache: "no-store",
-      signal: AbortSignal.any([timeout.signal, signal ?? timeout.signal]),
+      signal: AbortSignal.any([timeout.signal, session.signal, signal ?? timeout.signal]),
     });
     expectMore();
     blob = await readBody(response, expectMore);

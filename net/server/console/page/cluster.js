@@ -12,6 +12,8 @@ const EVENTS_MAX = 50;
 const GAP_MS = 2700;
 /** The time that a member gets to reconnect to its peers after a restart or a pause. */
 const RECONNECT_MS = 3000;
+const REPAIR_ADVICE =
+  "Start it again, unless its service manager does. It then moves its data aside, and joins as a new member.";
 
 /** Return a member's name, or its ID if it has not started yet. */
 export function nameOf(member) {
@@ -20,6 +22,10 @@ export function nameOf(member) {
 
 function findMember(status, id) {
   return status.members.find((member) => member.id === id);
+}
+
+function describeRepair(name) {
+  return `${name} has found damage in its database, and has removed itself for a repair. ${REPAIR_ADVICE}`;
 }
 
 /** Yield `[text, kind]` for each change of one member. */
@@ -45,7 +51,8 @@ function* clusterChanges(before, status) {
     else yield [`${nameOf(member)} was added${member.learner ? " as a learner" : ""}.`, ""];
   }
   for (const old of before.members) {
-    if (!findMember(status, old.id)) yield [`${nameOf(old)} was removed.`, ""];
+    if (status.removed_for_repair.includes(old.id)) yield [describeRepair(nameOf(old)), "bad"];
+    else if (!findMember(status, old.id)) yield [`${nameOf(old)} was removed.`, ""];
   }
   if (status.leader && (status.leader !== before.leader || status.term !== before.term)) {
     const leader = findMember(status, status.leader) ?? { id: status.leader };
@@ -66,6 +73,8 @@ class Observer {
   #hasFailed = false;
   /** Until when the member may still be reconnecting to its peers. */
   #reconnectsUntil = 0;
+  /** The ID of the last member that had each name. */
+  #idsByName = new Map();
 
   /** The load function of the feed. Its data has no `status` while the user must log in. */
   async load(signal) {
@@ -84,7 +93,23 @@ class Observer {
     offerMembers(others.map((member) => ({ name: nameOf(member), url: member.client_urls[0] })));
     this.history.record(status);
     const doubt = this.#observe(status);
-    return { status, doubt, events: this.events, history: this.history };
+    for (const member of status.members) this.#idsByName.set(member.name, member.id);
+    const warnings = [...this.#repairWarnings(status), ...status.warnings];
+    return { status, warnings, doubt, events: this.events, history: this.history };
+  }
+
+  /** Yield a warning for each node that may have left for a repair, and has not returned. */
+  *#repairWarnings({ absent, removed_for_repair: repairs }) {
+    for (const name of absent) {
+      const id = this.#idsByName.get(name);
+      if (repairs.includes(id)) yield describeRepair(name);
+      // It has left before the page was opened, and the cluster stores no names of removed members.
+      if (!id && repairs.length) {
+        const cause =
+          "Unless an operator has removed it, it has probably found damage, and left for a repair.";
+        yield `${name} is among the peers, but is not a member. ${cause} ${REPAIR_ADVICE}`;
+      }
+    }
   }
 
   /** Log what has changed. Return a doubt instead if the status may only reflect the member's own absence. */
@@ -111,7 +136,7 @@ class Observer {
   }
 }
 
-/** Return a feed of `{status, events, history}`. The status is a `ClusterView` of cluster_status.py. */
+/** Return a feed of `{status, warnings, events, history}`. The status is a `ClusterView` of cluster_status.py. */
 export function followCluster(signal) {
   const observer = new Observer();
   return new Feed(() => observer.load(signal), POLL_MS, signal);

@@ -50,7 +50,25 @@ function patchNode(node, wanted) {
     if (node.getAttribute(name) !== value) node.setAttribute(name, value);
   }
   for (const name of EVENTS) node[name] = wanted[name];
-  patchChildren(node, [...wanted.childNodes]);
+  const children = [...wanted.childNodes];
+  patchChildren(node, node.classList.contains("steady") ? withHeldRows(node, children) : children);
+}
+
+/** Return the rows of a steady list. The one under the pointer, and those before it, keep their places. */
+function withHeldRows(list, wantedRows) {
+  const rows = [...list.children];
+  const held = rows.slice(0, rows.findIndex((row) => row.matches(":hover")) + 1);
+  const first = held.map((row) => wantedRows.find((wanted) => wanted.id === row.id) ?? goneRow(row));
+  return [...first, ...wantedRows.filter((row) => !first.includes(row))];
+}
+
+/** Return a placeholder for a row that has left its list. A clone has no handlers. */
+function goneRow(row) {
+  const clone = row.cloneNode(true);
+  clone.classList.add("gone");
+  clone.title = "No longer in this list";
+  for (const control of clone.querySelectorAll("button")) control.ariaDisabled = "true";
+  return clone;
 }
 
 function patchChildren(parent, wantedNodes) {
@@ -68,11 +86,17 @@ function patchChildren(parent, wantedNodes) {
  * Give `parent` these children. A node with the same position, tag and ID is reused, which keeps
  * the focus, the selection, typed text and scroll positions. If the focused element is removed, the focus
  * moves to its replacement or to the surrounding region.
+ *
+ * A list with actions has the class "steady", and rows with IDs. Its row under the pointer does not move, so
+ * that a click cannot hit the action of another row.
  */
 export function patch(parent, ...children) {
   const focused = document.activeElement;
   const region = focused?.parentElement?.closest("[tabindex]");
+  const pointed = document.querySelector(".steady > :hover");
+  const top = pointed?.getBoundingClientRect().top;
   patchChildren(parent, nodesOf(children));
+  if (pointed?.isConnected) scrollBy(0, pointed.getBoundingClientRect().top - top);
   if (!focused || focused.isConnected) return;
   const successors = [byId(focused.id), region, byId("view")];
   successors.find((element) => element?.isConnected).focus({ preventScroll: true });
@@ -98,10 +122,10 @@ export function meter(percent, kind = "") {
   return h("div", { class: "meter" }, h("i", { class: kind, style: `width: ${percent}%` }));
 }
 
-/** Return a table with these column titles and `tr` elements. */
-export function table(columns, rows) {
+/** Return a table with these column titles and `tr` elements. The attributes are those of its body. */
+export function table(columns, rows, attributes = {}) {
   const titles = columns.map((title) => h("th", {}, title));
-  return h("table", {}, h("thead", {}, h("tr", {}, titles)), h("tbody", {}, rows));
+  return h("table", {}, h("thead", {}, h("tr", {}, titles)), h("tbody", attributes, rows));
 }
 
 /** Let the browser save a blob as a file. */

@@ -19,8 +19,8 @@ export class Feed {
   onLoad = () => {};
   /** When the last successful load ended. */
   #receivedAt = Date.now();
-  /** Whether `refresh` was called during the current load. */
-  #isOutdated = false;
+  /** The `resolve` functions of the calls of `refresh` since the last load started. */
+  #refreshes = [];
   /** Ends the pause between two loads. */
   #wake = () => {};
 
@@ -50,24 +50,26 @@ export class Feed {
     return this.error?.code === PERMISSION_DENIED;
   }
 
-  /** Load again as soon as possible. */
+  /** Load again as soon as possible. The promise resolves after that load, or when the feed has stopped. */
   refresh() {
-    this.#isOutdated = true;
     this.#wake();
+    return new Promise((resolve) => this.#refreshes.push(resolve));
   }
 
   async #run(load, intervalMs, signal) {
     while (!signal.aborted) {
       const startedAt = Date.now();
-      this.#isOutdated = false;
+      const refreshes = this.#refreshes.splice(0);
       if (!document.hidden) await this.#loadOnce(load, signal);
-      if (this.#isOutdated) continue;
+      for (const resolve of refreshes) resolve();
+      if (this.#refreshes.length) continue;
       const period = this.error && !this.isDenied ? RETRY_MS : intervalMs;
       await new Promise((resolve) => {
         this.#wake = resolve;
         setTimeout(resolve, Math.max(PAUSE_MIN_MS, startedAt + period - Date.now()));
       });
     }
+    for (const resolve of this.#refreshes) resolve();
   }
 
   async #loadOnce(load, signal) {

@@ -54,6 +54,11 @@ export function timeOfDay(milliseconds) {
   return new Date(milliseconds).toLocaleTimeString("en-GB");
 }
 
+/** Format Unix milliseconds as the local date and time. */
+export function dateAndTime(milliseconds) {
+  return new Date(Number(milliseconds)).toLocaleString();
+}
+
 /** Add numbers. */
 export function sum(numbers) {
   return numbers.reduce((total, number) => total + number, 0);

@@ -1,15 +1,17 @@
 // The job tables in the State machines view.
-// Its URL selects one with `&table=FIELD`, and its jobs with `&state=STATE` or `&key=KEY`.
+// Its URL selects one with `&table=FIELD`, and its jobs with `&key=KEY`, `&state=STATE` or `&group=GROUP`.
 
-import { change, changeInDialog } from "./actions.js";
+import { changeButton, changeInDialog } from "./actions.js";
 import { callWithLeader } from "./api.js";
 import { decodeText, encodeText } from "./bytes.js";
 import { button, fact, h, note, table } from "./dom.js";
-import { count, duration, hexadecimal, plural } from "./format.js";
+import { count, dateAndTime, duration, hexadecimal, plural } from "./format.js";
+import { retryAllButton } from "./job_batch.js";
 import { currentRoute, linkTo } from "./route.js";
 import { session } from "./session.js";
 
 const STATES = ["scheduled", "ready", "running", "failed"];
+const RETRIED_STATES = ["scheduled", "failed"];
 const LABELS_SHOWN = 10;
 // A JSON string that a user can type without its quotes: it has no escape, and no space at either end.
 const PLAIN_STRING = /^"(?!\s)([^\\]*[^\\\s])"$/;
@@ -17,18 +19,19 @@ export const JOB_COLUMNS = ["Job", "Status", "Last error"];
 export const WORKER_COLUMNS = ["Node", "Slots", "Labels"];
 export const GROUP_COLUMNS = ["Group", "Controls", "Jobs"];
 
-/** Return the job table, the state and the key that the URL names. Each is "" if it names none. */
+/** Return the job table, state, group and key that the URL names. Each is "" if it names none. */
 export function currentJobChoice() {
   const { parameters } = currentRoute();
   const text = (name) => decodeText(parameters[name] ?? "") ?? "";
-  return { field: text("table"), state: text("state"), key: text("key") };
+  return { field: text("table"), state: text("state"), group: text("group"), key: text("key") };
 }
 
-function linkToJobs(machine, field, { state = "", key = "" } = {}) {
+function linkToJobs(machine, field, { state = "", group = "", key = "" } = {}) {
   return linkTo("machines", {
     name: encodeText(machine),
     table: encodeText(field),
     state,
+    group: encodeText(group),
     key: encodeText(key),
   });
 }
@@ -94,17 +97,49 @@ function searchForm(machine, field, ...more) {
   );
 }
 
-/** Return a button that pauses or resumes a group, or the whole table if `group` is "". */
-function pauseButton(machine, field, group, isPaused) {
+/** Return the filter, the count and the action above a list of jobs. `amount` is a result of `countJobs`. */
+export function jobListControls(selection, amount, isEmpty) {
+  const { machine, field, state, group } = selection;
+  function onsubmit(event) {
+    event.preventDefault();
+    location.assign(linkToJobs(machine, field, { state, group: event.target.elements.group.value }));
+  }
+  const input = h("input", {
+    id: `group-${group}`,
+    name: "group",
+    type: "search",
+    value: group,
+    autocomplete: "off",
+    spellcheck: "false",
+    placeholder: "Group",
+    "aria-label": "Show only the jobs of a group",
+  });
+  const canRetry = session.allowsChanges && !isEmpty && RETRIED_STATES.includes(state);
+  return h(
+    "form",
+    { class: "row job-search", onsubmit },
+    input,
+    h("button", { type: "submit" }, "Filter"),
+    h("b", { id: "job-count" }, amount),
+    canRetry && retryAllButton(selection, amount),
+  );
+}
+
+/**
+ * Return a button that pauses or resumes a group, or the whole table if `group` is "".
+ * `place` distinguishes the IDs of equal buttons.
+ */
+function pauseButton(machine, field, group, isPaused, place = "") {
   const method = `${field}.${isPaused ? "resume" : "pause"}`;
   const send = () => callWithLeader("machine/call", { machine, method, arguments: JSON.stringify([group]) });
   const subject = group ? `the group ${JSON.stringify(group)}` : `${machine}.${field}`;
   const label = `${isPaused ? "Resume" : "Pause"} ${group ? "group" : "table"}`;
-  const act = () => change(`${isPaused ? "Resuming" : "Pausing"} ${subject}`, send);
-  return button(label, act, { id: `${method}-${group}` });
+  const action = `${isPaused ? "Resuming" : "Pausing"} ${subject}`;
+  return changeButton(label, action, send, { id: `${place}${method}-${group}` });
 }
 
-function actions(machine, field, job) {
+/** `page` is the response that has the job. */
+function actions(machine, field, job, page) {
   const { key } = job.item;
   // The key stays JSON text, because parsing would round a 64-bit integer. With the state that the user has
   // seen, the leader spares a job that has started meanwhile.
@@ -114,7 +149,6 @@ function actions(machine, field, job) {
       method: `${field}.${method}`,
       arguments: `[${key},"${job.state}"]`,
     });
-  const retry = () => change(`Retrying the job ${key}`, () => send("retry"));
   function askToRestart() {
     changeInDialog({
       title: "Restart this job?",
@@ -134,12 +168,15 @@ function actions(machine, field, job) {
       act: () => send("delete"),
     });
   }
-  const canRetry = job.state === "failed" || job.state === "scheduled";
+  const isPaused = job.waits_for === "pause";
   // With the ID, a focused button is not reused for the job that moves into its row.
   return h(
     "div",
     { class: "row", id: `job-${key}` },
-    canRetry && button("Retry", retry),
+    isPaused && page.fields[0].job_table?.is_paused && pauseButton(machine, field, "", true, key),
+    isPaused && job.is_group_paused && pauseButton(machine, field, job.group, true, key),
+    RETRIED_STATES.includes(job.state) &&
+      changeButton("Retry", `Retrying the job ${key}`, () => send("retry")),
     job.state === "running" && button("Restart", askToRestart),
     button("Delete", askToDelete),
   );
@@ -150,14 +187,22 @@ function stateAndAge(job, now) {
   return job.state === "scheduled" ? `due in ${duration(-age)}` : `${job.state} for ${duration(age)}`;
 }
 
-function detailsOf(job) {
+/** Return the earliest time at which a delay or a rate lets a job start; null if that has passed. */
+function earliestStart(job, now) {
+  const time = Number(job.not_before_unix_ms ?? 0);
+  return time > now ? `${dateAndTime(time)}, in ${duration((time - now) / 1000)}` : null;
+}
+
+function detailsOf(machine, field, job) {
+  const groupUrl = linkToJobs(machine, field, { state: job.state, group: job.group });
+  const values = { ...job, group: job.group && h("a", { href: groupUrl }, job.group) };
   const details = [plural(job.attempts ?? 0, "attempt")];
   if (job.postponements) details.push(plural(job.postponements, "postponement"));
   if (job.runs_again) details.push("updated, so it runs again");
   for (const name of ["node", "priority", "group", "label"]) {
-    if (job[name]) details.push(`${name} ${job[name]}`);
+    if (values[name]) details.push([`${name} `, values[name]]);
   }
-  return details.join(" · ");
+  return details.map((detail, index) => [index > 0 && " · ", detail]);
 }
 
 function jobLink(machine, field, key) {
@@ -165,14 +210,16 @@ function jobLink(machine, field, key) {
 }
 
 /** Return the cells of a job, for `JOB_COLUMNS`. `now` is a result of `Date.now()`. */
-export function jobCells(machine, field, job, now) {
+export function jobCells(machine, field, job, page, now) {
+  const start = job.state === "ready" && earliestStart(job, now);
   return [
     [jobLink(machine, field, job.item.key), note(job.item.value)],
     [
       stateAndAge(job, now),
       job.waits_for && h("p", {}, job.explanation),
-      note(detailsOf(job)),
-      session.allowsChanges && actions(machine, field, job),
+      start && h("p", {}, `It may start from ${start}.`),
+      note(detailsOf(machine, field, job)),
+      session.allowsChanges && actions(machine, field, job, page),
     ],
     job.error,
   ];
@@ -196,7 +243,7 @@ export function groupCells(machine, field, group) {
   if (group.has_limit) controls.push(`limit ${count(group.limit ?? 0)}`);
   if (group.rate) controls.push(`rate ${group.rate}/s`);
   return [
-    group.name,
+    h("a", { href: linkToJobs(machine, field, { group: group.name }) }, group.name),
     [controls.join(" · "), session.allowsChanges && pauseButton(machine, field, group.name, group.is_paused)],
     `${plural(group.jobs ?? 0, "job")}, ${count(group.busy ?? 0)} running`,
   ];
@@ -210,6 +257,7 @@ export function jobReport(machine, field, page, now) {
     const cells = workerCells(worker).map((cell) => h("td", { class: "mono" }, cell));
     return h("tr", {}, cells);
   });
+  const start = earliestStart(job, now);
   const total = count(page.able_worker_count ?? 0);
   return [
     h(
@@ -222,12 +270,13 @@ export function jobReport(machine, field, page, now) {
       { class: "facts mono" },
       fact("State", stateAndAge(job, now)),
       job.waits_for && fact("Waits for", job.waits_for),
+      start && fact("May start from", start),
       job.blocker && fact("Behind the job", jobLink(machine, field, job.blocker)),
-      fact("Details", detailsOf(job)),
+      fact("Details", detailsOf(machine, field, job)),
     ),
     h("dl", { class: "mono" }, fact("Last error", job.error ?? "none")),
     h("dl", { class: "mono" }, fact("Value", h("div", { class: "job-value" }, job.item.value))),
-    session.allowsChanges && actions(machine, field, job),
+    session.allowsChanges && actions(machine, field, job, page),
     job.state !== "running" && h("h3", {}, `Workers that could take it: ${total}`),
     workers.length > 0 && table(WORKER_COLUMNS, workerRows),
   ];

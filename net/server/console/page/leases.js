@@ -3,14 +3,14 @@
 
 import { changeInDialog } from "./actions.js";
 import { callWithLeader, mapConcurrently, requestJson } from "./api.js";
-import { abbreviate, bytesOf, endOfPrefix, escapeBytes } from "./bytes.js";
+import { abbreviate, bytesOf, encodeText, endOfPrefix, escapeBytes } from "./bytes.js";
 import { button, h, meter, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
-import { count, duration, hexadecimal } from "./format.js";
+import { count, duration, hexadecimal, plural } from "./format.js";
 import { linkTo } from "./route.js";
 import { refresh } from "./screen.js";
 import { session } from "./session.js";
-import { readSpread, SPREAD_QUEUE, spreadPanel } from "./spread.js";
+import { readSpread, spreadPanel } from "./spread.js";
 import { openStore, readIfChanged } from "./store.js";
 
 const POLL_MS = 1500;
@@ -20,8 +20,8 @@ const PAGE_SIZE = 25;
 const LISTED_MAX = 1000;
 const WAITERS_SHOWN = 20;
 const LABEL_BYTES = 200;
-/** The value of a contender for a semaphore or a barrier: `recipe_label` in client/recipes/mutex.py. */
-const RECIPE_LABEL = /^tercet:(semaphore|barrier):([1-9]\d*)$/;
+/** The value of a contender, except in an election: `recipe_label` in client/recipes/mutex.py. */
+const RECIPE_LABEL = /^tercet:(lock|semaphore|barrier):([1-9]\d*)(?: (.*))?$/s;
 
 function isContender(name, kv) {
   if (!kv.lease) return false;
@@ -30,10 +30,10 @@ function isContender(name, kv) {
   return ids.some((id) => bytesOf(kv.key) === `${name}/${id.toString(16)}`);
 }
 
-/** Return a contender's recipe, and the number of holders or parties that its client has specified. */
+/** Return a contender's recipe, its number of holders or parties, and its `HOST:PID` if it has one. */
 function recipeOf(kv) {
   const label = RECIPE_LABEL.exec(bytesOf(kv.value ?? ""));
-  if (label) return { kind: label[1], size: Number(label[2]) };
+  if (label) return { kind: label[1], size: Number(label[2]), process: label[3] };
   return { kind: kv.value ? "election" : "lock", size: 1 };
 }
 
@@ -60,11 +60,10 @@ async function readQueue(store, name) {
 
 async function readLeases(store, limit) {
   const summary = await requestJson(`/ui/leases?limit=${limit}`, { signal: store.signal });
-  const names = summary.queues.map(bytesOf);
-  const spreadNames = names.filter((name) => SPREAD_QUEUE.test(name));
-  const queueNames = names.filter((name) => !SPREAD_QUEUE.test(name));
-  const spreads = await mapConcurrently(spreadNames, (name) => readSpread(store, name));
-  const queues = await mapConcurrently(queueNames, (name) => readQueue(store, name));
+  const spreads = await mapConcurrently(summary.spreads ?? [], (prefix) =>
+    readSpread(store, bytesOf(prefix)),
+  );
+  const queues = await mapConcurrently(summary.queues, (name) => readQueue(store, bytesOf(name)));
   const occupied = queues.filter((queue) => queue.contenders?.length !== 0 || queue.unread);
   return { ...summary, queues: occupied, spreads };
 }
@@ -83,8 +82,10 @@ async function readTimes(store, { leases, queues }) {
 }
 
 function contenderLabel(kv) {
-  const isCandidate = recipeOf(kv).kind === "election";
-  return isCandidate ? abbreviate(bytesOf(kv.value), LABEL_BYTES) : `lease ${hexadecimal(kv.lease)}`;
+  const { kind, process } = recipeOf(kv);
+  if (kind === "election") return abbreviate(bytesOf(kv.value), LABEL_BYTES);
+  const lease = `lease ${hexadecimal(kv.lease)}`;
+  return process ? `${abbreviate(process, LABEL_BYTES)} (${lease})` : lease;
 }
 
 function releaseNote(holder, times) {
@@ -177,14 +178,35 @@ function queueCard(queue, times) {
   );
 }
 
-function revoke(lease) {
-  const id = hexadecimal(lease.id);
-  const effect = `Its keys, now ${count(lease.key_count)}, will be deleted, and its locks will be released.`;
+function workerEffect({ table: name, node, job_count: total, jobs }) {
+  const removal = ["The worker ", h("b", {}, node), ` will be removed from ${name}. `];
+  if (!total) return h("p", {}, removal, "It runs no jobs now.");
+  const rest = total > jobs.length ? `, and ${count(total - jobs.length)} more` : "";
+  const keys = jobs.map((key) => abbreviate(encodeText(key), LABEL_BYTES)).join(", ");
+  const loss = `It now runs ${plural(total, "job")}. Each will be cancelled, and will lose an attempt: `;
+  return h("p", {}, removal, loss, h("span", { class: "mono" }, keys), rest);
+}
+
+function keyEffect({ first_key, key_count }) {
+  const first = h("span", { class: "mono" }, abbreviate(bytesOf(first_key), LABEL_BYTES));
+  const rest = key_count > 1 && `, and ${count(key_count - 1)} more`;
+  const effect = `It now has ${plural(key_count, "key")}. Each will be deleted, which releases any lock: `;
+  return h("p", {}, effect, first, rest);
+}
+
+function revoke(lease, hidesWorkers) {
+  const { key_count, workers = [] } = lease;
+  const effects = [
+    workers.map(workerEffect),
+    key_count > 0 && keyEffect(lease),
+    !key_count && !workers.length && h("p", {}, "It has no keys now."),
+    hidesWorkers && note("It may belong to a worker in a state machine that you may not read."),
+  ];
   changeInDialog({
     title: "Revoke this lease?",
-    content: h("p", {}, effect),
+    content: effects,
     label: "Revoke",
-    confirmation: id,
+    confirmation: hexadecimal(lease.id),
     action: "Revoking the lease",
     act: () => callWithLeader("lease/revoke", { ID: lease.id }),
   });
@@ -198,27 +220,40 @@ function expiry(time) {
   return [`${duration(left)} of ${duration(time.grantedTTL)}`, meter(percent, percent < 25 ? "warn" : "")];
 }
 
-function attachedKeys({ first_key, key_count }) {
-  if (!key_count) return "no keys";
+function workerLine({ table: name, node, job_count: total }) {
+  return h("p", {}, `worker ${node} of ${name}, ${plural(total, "running job")}`);
+}
+
+function attachedKeys({ first_key, key_count, workers }) {
+  if (!key_count) return !workers && "no keys";
   const key = bytesOf(first_key);
   const link = h("a", { href: linkTo("keys", { key }) }, abbreviate(key, LABEL_BYTES));
   return [link, key_count > 1 && h("small", {}, ` and ${count(key_count - 1)} more`)];
 }
 
-function leaseRow(lease, times) {
-  const revocation = button("Revoke ...", () => revoke(lease), { class: "danger", id: `revoke-${lease.id}` });
+function leaseRow(lease, times, hidesWorkers) {
+  const attributes = { class: "danger", id: `revoke-${lease.id}` };
+  const revocation = button("Revoke ...", () => revoke(lease, hidesWorkers), attributes);
   return h(
     "tr",
-    {},
+    { id: `lease-${lease.id}` },
     h("td", { class: "mono" }, hexadecimal(lease.id)),
     h("td", {}, expiry(times.get(lease.id))),
-    h("td", { class: "mono" }, attachedKeys(lease)),
+    h("td", { class: "mono" }, lease.workers?.map(workerLine), attachedKeys(lease)),
     h("td", {}, session.allowsChanges && revocation),
   );
 }
 
 function render({ reading, times, limit, isPartial }, showMore) {
-  const { leases, lease_count, queues, queue_count, spreads } = reading.content;
+  const {
+    leases,
+    lease_count,
+    queues,
+    queue_count,
+    spreads,
+    spread_count = 0,
+    hides_workers,
+  } = reading.content;
   const scope = isPartial ? " whose keys you may read" : "";
 
   function rest(total) {
@@ -230,18 +265,21 @@ function render({ reading, times, limit, isPartial }, showMore) {
   const cards = queues.map((queue) => queueCard(queue, times));
   const among = queue_count > limit ? ` among the first ${count(limit)} names` : "";
   const noCards = [`There are none${scope}${among}. Try: `, h("code", {}, "tercetctl lock demo"), "."];
-  const rows = leases.map((lease) => leaseRow(lease, times));
+  const rows = leases.map((lease) => leaseRow(lease, times, hides_workers));
   const leaseTable = h(
     "div",
     { class: "panel scroll" },
-    table(["Lease", "Expires in, unless renewed", "Keys", ""], rows),
+    table(["Lease", "Expires in, unless renewed", "Keys and workers", ""], rows, {
+      class: session.allowsChanges && "steady",
+    }),
   );
   return [
     h("h1", {}, "Locks, elections, semaphores and barriers"),
     cards.length ? h("section", { class: "cards" }, cards) : h("p", { class: "quiet panel" }, noCards),
+    rest(queue_count),
     spreads.length > 0 && h("h1", {}, "Spread blocks"),
     spreads.map(spreadPanel),
-    rest(queue_count),
+    rest(spread_count),
     h("h1", {}, "Leases ", h("small", {}, count(lease_count), scope)),
     rows.length > 0 && leaseTable,
     rest(lease_count),

@@ -8,17 +8,22 @@ import { startSession } from "./session.js";
 /** @returns {import("./screen.js").View} */
 export function openLogin({ clusterFeed }) {
   let problem = "";
+  let isPending = false;
 
   async function onsubmit(event) {
     event.preventDefault();
+    if (isPending) return;
     const { name, password } = Object.fromEntries(new FormData(event.target));
+    isPending = true;
+    redraw();
     try {
       const { token } = await call("auth/authenticate", { name, password });
       startSession(name, token);
     } catch (error) {
       problem = error.message;
-      redraw();
     }
+    isPending = false;
+    redraw();
   }
 
   function render() {
@@ -33,7 +38,7 @@ export function openLogin({ clusterFeed }) {
       note("Auth is enabled on this cluster. Your roles determine what you can see."),
       h("label", {}, "User", user),
       h("label", {}, "Password", password),
-      h("button", { class: "main" }, "Log in"),
+      h("button", { class: "main", "aria-disabled": String(isPending) }, "Log in"),
       h("p", { class: "bad", id: "login-problem", role: "alert" }, problem),
     );
   }

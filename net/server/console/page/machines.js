@@ -5,13 +5,15 @@ import { call, callWithLeader, INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED } 
 import { encodeText } from "./bytes.js";
 import { button, h, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
-import { plural, size } from "./format.js";
+import { dateAndTime, plural, size } from "./format.js";
+import { countJobs } from "./job_batch.js";
 import {
   currentJobChoice,
   GROUP_COLUMNS,
   groupCells,
   JOB_COLUMNS,
   jobCells,
+  jobListControls,
   jobReport,
   jobTableSummary,
   WORKER_COLUMNS,
@@ -19,6 +21,7 @@ import {
 } from "./jobs.js";
 import { currentRoute, linkTo } from "./route.js";
 import { refresh } from "./screen.js";
+import { session } from "./session.js";
 import { openStore, readIfChanged } from "./store.js";
 
 const POLL_MS = 2000;
@@ -26,7 +29,7 @@ const PAGE_SIZE = 10;
 const NO_SUCH_JOB = "There is no such job. It has finished, was deleted, or was never added.";
 
 function timerCells(timer) {
-  const time = new Date(Number(timer.due_unix_ms ?? 0)).toLocaleString();
+  const time = dateAndTime(timer.due_unix_ms ?? 0);
   const failures = timer.failures ? ` (${plural(timer.failures, "failure")}: ${timer.error ?? ""})` : "";
   const due = timer.is_suspended ? `suspended since ${time}` : time;
   return [due, timer.name, `${timer.method} ${timer.arguments ?? ""}${failures}`];
@@ -63,8 +66,8 @@ function section(title, pager, content) {
   );
 }
 
-/** Return a result of `currentJobChoice`, with the pages of its jobs, workers and groups. */
-async function inspectJobTable({ field, state, key }, read) {
+/** Return a result of `currentJobChoice`, with the pages of its jobs, workers and groups, and a count. */
+async function inspectJobTable(machine, { field, state, group, key }, read, signal) {
   // The URL may name anything.
   async function readOrExplain(part, selection) {
     try {
@@ -74,12 +77,19 @@ async function inspectJobTable({ field, state, key }, read) {
       return { problem: error.message };
     }
   }
-  const selection = key ? { prefix: key } : { job_state: state };
+  async function amountOf(jobs) {
+    if (!group) return plural(jobs.fields[0].job_table[state] ?? 0, "job");
+    return await countJobs({ machine, field, state, group }, signal);
+  }
+  const selection = key ? { prefix: key } : { job_state: state, job_group: group };
+  const jobs = key || state || group ? await readOrExplain("jobs", selection) : null;
   return {
     field,
     state,
+    group,
     key,
-    jobs: key || state ? await readOrExplain("jobs", selection) : null,
+    jobs,
+    amount: jobs && !jobs.problem && !key ? await amountOf(jobs) : "",
     workers: await readOrExplain("workers"),
     groups: await readOrExplain("groups"),
   };
@@ -124,10 +134,11 @@ class MachinesView {
   /** Return the current page of each part, or null if the user may not read them. */
   async #inspect(store) {
     if (!store.isCurrent) throw new Error("reading a state machine needs a quorum");
+    const machine = this.#machine;
     const field = this.#field;
     const read = async (part, fields) => {
       const tokens = this.#tokens[part];
-      const message = { machine: this.#machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
+      const message = { machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
       return { ...(await callWithLeader("machine/inspect", message, store.signal)), part, tokens };
     };
     try {
@@ -135,7 +146,9 @@ class MachinesView {
         field,
         fields: await read("fields", {}),
         items: field ? await read("items", { field }) : null,
-        jobTable: this.#jobChoice.field ? await inspectJobTable(this.#jobChoice, read) : null,
+        jobTable: this.#jobChoice.field
+          ? await inspectJobTable(machine, this.#jobChoice, read, store.signal)
+          : null,
         timers: await read("timers", { part: "TIMERS" }),
         events: await read("events", { part: "EVENTS" }),
       };
@@ -188,9 +201,10 @@ class MachinesView {
   }
 
   /** Return the panel with the jobs that the URL selects; null if it selects none. */
-  #jobPanel(machine, { field, state, key, jobs }, now) {
+  #jobPanel(machine, { field, state, group, key, jobs, amount }, now) {
     if (!jobs) return null;
-    const title = key ? `Job ${key} of ${field}` : `Jobs of ${field}: ${state}`;
+    const filters = [state, group && `group ${JSON.stringify(group)}`].filter(Boolean);
+    const title = key ? `Job ${key} of ${field}` : `Jobs of ${field}: ${filters.join(", ")}`;
     const found = jobs.jobs?.length ?? 0;
     const isComplete = !jobs.problem && !jobs.next && !jobs.tokens.length;
     if (key && isComplete && found === 0) return section(title, null, note(NO_SUCH_JOB));
@@ -198,14 +212,19 @@ class MachinesView {
       const report = h("div", { class: "job-report" }, jobReport(machine, field, jobs, now));
       return section(`Job ${jobs.jobs[0].item.key} of ${field}`, null, report);
     }
-    return this.#panel(title, jobs, JOB_COLUMNS, (job) => jobCells(machine, field, job, now));
+    const controls =
+      amount && jobListControls({ machine, field, state, group }, amount, isComplete && !found);
+    const cellsOf = (job) => jobCells(machine, field, job, jobs, now);
+    return this.#panel(title, jobs, JOB_COLUMNS, cellsOf, { controls, idOf: (job) => job.item.key });
   }
 
   #workerAndGroupPanels(machine, { field, workers, groups }) {
     const cellsOfGroup = (group) => groupCells(machine, field, group);
     return [
       this.#panel(`Workers of ${field}`, workers, WORKER_COLUMNS, workerCells),
-      this.#panel(`Paused or limited groups of ${field}`, groups, GROUP_COLUMNS, cellsOfGroup),
+      this.#panel(`Paused or limited groups of ${field}`, groups, GROUP_COLUMNS, cellsOfGroup, {
+        idOf: (group) => group.name,
+      }),
     ];
   }
 
@@ -239,15 +258,21 @@ class MachinesView {
     );
   }
 
-  #panel(title, page, columns, cellsOf) {
+  /** `controls` precede the rows. Rows that have actions need `idOf`, which identifies each. */
+  #panel(title, page, columns, cellsOf, { controls, idOf } = {}) {
     if (page.problem) return section(title, null, h("p", { class: "alarm" }, page.problem));
     const rows = (page[page.part] ?? []).map((row) => {
       const cells = cellsOf(row).map((cell) => h("td", { class: "mono" }, h("div", {}, cell)));
-      return h("tr", {}, cells);
+      return h("tr", { id: idOf && `${page.part}-${idOf(row)}` }, cells);
     });
+    // With the ID, another page or selection holds none of the previous rows.
+    const body = { id: `${title} ${page.tokens.length}`, class: idOf && session.allowsChanges && "steady" };
     let empty = page.tokens.length ? "No more." : "None.";
     if (page.next) empty = "None so far. Select Next to search further.";
-    return section(title, this.#pager(page), rows.length ? table(columns, rows) : note(empty));
+    return section(title, this.#pager(page), [
+      controls,
+      rows.length ? table(columns, rows, body) : note(empty),
+    ]);
   }
 }
 

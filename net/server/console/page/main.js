@@ -1,6 +1,6 @@
 // The page's shell: it opens the view that the URL names, and has the controls and the keyboard shortcuts.
 
-import { adaptDialogToSession } from "./actions.js";
+import { adaptActionsToSession, ignoreDoubleClick } from "./actions.js";
 import { followCluster } from "./cluster.js";
 import { button, byId, h, patch } from "./dom.js";
 import { openKeys } from "./keys.js";
@@ -12,7 +12,7 @@ import { openRaft } from "./raft.js";
 import { currentRoute, linkTo } from "./route.js";
 import { present, redraw, refresh } from "./screen.js";
 import { openServices } from "./services.js";
-import { endSession, session } from "./session.js";
+import { logOut, session } from "./session.js";
 import { toggleTheme } from "./theme.js";
 import { openTop } from "./top.js";
 
@@ -55,9 +55,10 @@ function drawControls() {
   patch(
     byId("controls"),
     h("label", { class: "switch", title: hint }, checkbox, h("span", {}, "Allow changes")),
-    session.user ? button(`${session.user} ⎋`, endSession, { title: "Log out" }) : null,
+    session.user ? button(`${session.user} ⎋`, logOut, { title: "Log out" }) : null,
     button("◐", toggleTheme, { class: "icon", id: "theme", "aria-label": themeLabel, title: themeLabel }),
   );
+  byId("writes").checked = session.allowsChanges;
 }
 
 function openView() {
@@ -75,7 +76,7 @@ function openSession() {
   sessionEnd.abort();
   sessionEnd = new AbortController();
   clusterFeed = followCluster(sessionEnd.signal);
-  adaptDialogToSession();
+  adaptActionsToSession();
   drawControls();
   openView();
 }
@@ -108,5 +109,6 @@ openSession();
 addEventListener("hashchange", onHashChange);
 addEventListener("resize", redraw);
 document.addEventListener("visibilitychange", refresh);
+document.addEventListener("click", ignoreDoubleClick, { capture: true });
 document.addEventListener("keydown", onShortcut);
 byId("skip").addEventListener("click", skipToContent);

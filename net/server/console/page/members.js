@@ -1,6 +1,6 @@
 // Members view: roles, replication lag, fault tolerance, and events since the page was opened.
 
-import { change, changeInDialog, save } from "./actions.js";
+import { changeButton, changeInDialog, saveButton } from "./actions.js";
 import { callStreaming, callWithLeader, request, UNAVAILABLE } from "./api.js";
 import { arrayOf, bytesOf } from "./bytes.js";
 import { nameOf } from "./cluster.js";
@@ -51,20 +51,20 @@ function stateFacts(member, status) {
   return [h("dl", {}, facts), meter(Math.max(1, percentUsed), kind)];
 }
 
-function requestLeadership(member) {
-  change(`Requesting a leadership transfer to ${nameOf(member)}`, () =>
-    request("/ui/lead", { body: member.id }),
-  );
+function leadershipButton(member) {
+  const action = `Requesting a leadership transfer to ${nameOf(member)}`;
+  return changeButton("Make leader", action, () => request("/ui/lead", { body: member.id }));
 }
 
-function promote(member) {
-  const message = { ID: decimal(member.id) };
-  change(`Promoting ${nameOf(member)}`, () => callWithLeader("cluster/member/promote", message));
+function promotionButton(member) {
+  const promote = () => callWithLeader("cluster/member/promote", { ID: decimal(member.id) });
+  return changeButton("Promote", `Promoting ${nameOf(member)}`, promote);
 }
 
-function disarm(member, alarm) {
+function disarmButton(member, alarm) {
   const message = { action: "DEACTIVATE", memberID: decimal(member.id), alarm };
-  change(`Disarming ${alarm}`, () => callWithLeader("maintenance/alarm", message));
+  const disarm = () => callWithLeader("maintenance/alarm", message);
+  return changeButton(`Disarm ${alarm}`, `Disarming ${alarm} of ${nameOf(member)}`, disarm);
 }
 
 function remove(member) {
@@ -87,9 +87,9 @@ function memberActions(member, status, role) {
   return h(
     "div",
     { class: "row" },
-    role === "follower" && button("Make leader", () => requestLeadership(member)),
-    role === "learner" && button("Promote", () => promote(member)),
-    member.alarms.map((alarm) => button(`Disarm ${alarm}`, () => disarm(member, alarm))),
+    role === "follower" && leadershipButton(member),
+    role === "learner" && promotionButton(member),
+    member.alarms.map((alarm) => disarmButton(member, alarm)),
     status.members.length > 1 && removal,
   );
 }
@@ -152,14 +152,14 @@ async function saveSnapshot() {
   download(new Blob(parts), `tercet-${time}.db`);
 }
 
-function severityOf(status) {
+function severityOf(status, warnings) {
   if (status.tolerated_failures < 0) return "bad";
   const isAtRisk = status.tolerated_failures === 0 && status.members.length > 1;
-  const needsAttention = status.warnings.length > 0 || status.members.some((member) => member.problem);
+  const needsAttention = warnings.length > 0 || status.members.some((member) => member.problem);
   return isAtRisk || needsAttention ? "warn" : "good";
 }
 
-function summary(status, isStale) {
+function summary(status, warnings, isStale) {
   const responder = status.members.find((member) => member.id === status.responder) ?? {
     id: status.responder,
   };
@@ -168,9 +168,9 @@ function summary(status, isStale) {
   const details = `As seen from ${nameOf(responder)} · ${members} · ${term}`;
   return h(
     "section",
-    { class: `summary ${isStale ? "unknown" : severityOf(status)}`, id: "summary" },
+    { class: `summary ${isStale ? "unknown" : severityOf(status, warnings)}`, id: "summary" },
     h("h1", {}, isStale ? "The cluster's current state is unknown." : status.summary),
-    !isStale && status.warnings.map((warning) => h("p", { class: "warning" }, warning)),
+    !isStale && warnings.map((warning) => h("p", { class: "warning" }, warning)),
     h("p", {}, details, " · cluster ", h("span", { class: "mono" }, status.cluster)),
   );
 }
@@ -179,7 +179,7 @@ function eventList(events) {
   const items = events.map(({ time, text, kind }) =>
     h("li", { class: kind }, h("time", {}, timeOfDay(time)), text),
   );
-  const snapshot = button("Take a snapshot", () => save("Saving the snapshot", saveSnapshot));
+  const snapshot = saveButton("Take a snapshot", "Saving the snapshot", saveSnapshot);
   const empty = note("No events yet. Membership, leader and alarm changes appear here.");
   return h(
     "section",
@@ -189,12 +189,12 @@ function eventList(events) {
   );
 }
 
-function render({ status, events, history }, isStale) {
+function render({ status, warnings, events, history }, isStale) {
   if (!status) return note("Loading ...");
   const cards = status.members.map((member) => memberCard(member, status));
   return [
-    summary(status, isStale),
-    h("section", { class: "cards" }, cards),
+    summary(status, warnings, isStale),
+    h("section", { class: session.allowsChanges ? "cards steady" : "cards" }, cards),
     loadCharts(history, status.members, isStale),
     eventList(events),
   ];

@@ -1,8 +1,8 @@
 // Live Raft view: the trace player in a frame, updated with new steps. At the last step, it follows the tail.
 
-import { save } from "./actions.js";
+import { saveButton } from "./actions.js";
 import { request } from "./api.js";
-import { button, byId, download, h } from "./dom.js";
+import { byId, download, h } from "./dom.js";
 import { Feed } from "./feed.js";
 import { applyThemeToPlayer } from "./theme.js";
 
@@ -33,7 +33,7 @@ function render({ address }) {
   const help =
     "Raft activity of all members over the last few minutes. " +
     "Step back with the arrows, for example to see why a vote was rejected.";
-  const saving = button("Save the trace", () => save("Saving the trace for tercet trace play", saveTrace));
+  const saving = saveButton("Save the trace", "Saving the trace for tercet trace play", saveTrace);
   return h(
     "section",
     { class: "raft" },

@@ -33,10 +33,10 @@ export function offerMembers(members) {
   otherMembers = members;
 }
 
-/** Load the open view's data again, and draw what has changed in the page's own state. */
-export function refresh() {
-  view.feed.refresh();
+/** Draw what has changed in the page's own state, and load the open view's data again. */
+export async function refresh() {
   redraw();
+  await view.feed.refresh();
 }
 
 function staleMark({ data, requestedAt }, staleness) {

@@ -2,8 +2,11 @@
 
 import { byId } from "./dom.js";
 
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+prefersDark.addEventListener("change", applyThemeToPlayer);
+
 function currentTheme() {
-  const preferred = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+  const preferred = prefersDark.matches ? "dark" : "light";
   return document.documentElement.dataset.theme ?? preferred;
 }
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from tercet.core.trace import Trace, read_trace
+from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from .http_harness import Client
+from tests.support.net.membership import leader_of
+from tests.support.simulated_cluster import in_cluster
 
 CONSOLE_HEADER = "X-Tercet-Console: 1"
 
@@ -19,3 +23,19 @@ async def request(
         return await client.response()
     finally:
         connection.close()
+
+
+def live_trace_after_reads(count: int) -> Trace:
+    """Send five linearizable reads per second to a leader, with its live view open. Return the last trace."""
+    traces: list[bytes] = []
+
+    async def read(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        for _ in range(count):
+            await request(sim, leader, "GET", "/ui/status", b"")
+            _, _, trace = await request(sim, leader, "GET", "/ui/raft/trace", b"")
+            traces.append(trace)
+            await sim.sleep(0.2)
+
+    in_cluster(read, enable_ui=True)
+    return read_trace(traces[-1])

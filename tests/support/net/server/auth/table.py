@@ -457,7 +457,11 @@ _JOB_ROWS = [
     Row("Lease/LeaseKeepAlive", {"ID": WORKER_LEASE}, WRITES_WHOLE, count=1),
     Row("KV/Put", FIRST | {"lease": WORKER_LEASE}, WRITES_WHOLE, after=RESTORE),
 ]
-JOBS = [*_JOB_ROWS, *_in_transaction(_JOB_ROWS[-1:])]
+JOBS = [
+    *_JOB_ROWS,
+    *_in_transaction(_JOB_ROWS[-1:]),
+    Row("GET /ui/leases?limit=99", b"", USERS, b"shop.jobs", only_to=READS_WHOLE),
+]
 
 _OPEN = _SHOP | {"name": "first", "action": "OPEN"} | _held(b"k/a")
 _OPENED: list[Step] = [("Machines/Subscription", _OPEN)]
@@ -466,6 +470,8 @@ _CURSOR = read("Machines/TableKeys", _STOCK, lambda response: response.cursor)
 _ROWS = {"with_values": True, "start": b"\0", "stop": b"\xff", "max_bytes": 1000}
 STATE = [
     Row("Machines/List", {}, USERS, SECRET, only_to=NOBODY),
+    Row("GET /ui/rows?table=shop.stock", b"", READS_WHOLE, b"row_count"),
+    Row("GET /ui/rows?table=vault.stock", b"", ROOT, b"row_count"),
     Row("Machines/Events", _SHOP, READS_PART, SECRET),
     Row("Machines/Events", _VAULT, ROOT, SECRET),
     Row("Machines/Events", _SHOP | {"only_last": True}, READS_PART),
