@@ -6,10 +6,12 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 #: The revision of a claim, its key and the ID of its node. So claims sort from the oldest to the newest.
 Ownership: TypeAlias = tuple[int, str, int]
+#: The nodes of a table spread this many buckets. They must all agree on this, and on ``bucket_of_row``.
+TABLE_BUCKETS: Final = 256
 
 
 class Candidate(NamedTuple):
@@ -18,6 +20,11 @@ class Candidate(NamedTuple):
     name: str  # its hash breaks ties, so it should differ between blocks
     keys: frozenset[str]
     is_settled: bool
+
+
+def bucket_of_row(row_key: bytes, buckets: int = TABLE_BUCKETS) -> str:
+    """Return the name of the bucket of an encoded key."""
+    return f"bucket-{int.from_bytes(blake2b(row_key, digest_size=4).digest()) % buckets}"
 
 
 def assign(

@@ -13,9 +13,9 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from tercet.core.assignment import bucket_of_row
 from tercet.core.group import Group
 from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.net.client.recipes.spread.table_view import bucket_of
 from tercet.net.statemachine.admin.operations import require_schema_row
 from tercet.net.statemachine.admin.preview import preview
 from tercet.net.statemachine.deployment.rewrite import locate_values
@@ -84,7 +84,7 @@ async def list_rows(groups: Rows, machine: str, field: str) -> BucketedRows:
     table = groups.get(group, _NO_ROWS)
     rows = []
     for row_key, _value in islice(table.scan(), ROWS_MAX):
-        rows.append((_as_json(decode_key(row_key)), bucket_of(row_key)))
+        rows.append((_as_json(decode_key(row_key)), bucket_of_row(row_key)))
         if len(rows) % _ROWS_PER_STEP == 0:
             await trio.lowlevel.checkpoint()
     return BucketedRows(rows, len(table))

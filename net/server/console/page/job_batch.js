@@ -88,7 +88,7 @@ async function retryJobs(selection, progress) {
 export function retryAllButton(selection, amount) {
   const { machine, field, state, group } = selection;
   const subject = `all ${state} jobs of ${group ? `the group ${JSON.stringify(group)} in ` : ""}${machine}.${field}`;
-  function ask() {
+  function confirmRetry() {
     const progress = note();
     changeInDialog({
       title: `Retry ${amount}?`,
@@ -99,5 +99,5 @@ export function retryAllButton(selection, amount) {
       describeResult: (summary) => summary,
     });
   }
-  return button("Retry all ...", ask, { id: "retry-all" });
+  return button("Retry all ...", confirmRetry, { id: "retry-all" });
 }

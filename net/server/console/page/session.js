@@ -2,7 +2,7 @@
 
 import { currentRoute, linkTo } from "./route.js";
 
-/** The user to whom the page's dialog, notice and URL belong. Unlike the login, this outlasts a token. */
+/** The user of the page's dialog, notice and URL. Unlike the login, this outlasts a token. */
 let owner = sessionStorage.getItem("user") ?? "";
 let ownerEnd = new AbortController();
 
