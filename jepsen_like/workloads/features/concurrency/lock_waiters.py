@@ -15,7 +15,7 @@ import trio
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.lease import LeaseLost
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
+from tercet.net.client.recipes.mutex import LockHandle, NotAcquired, recipe_label
 from tercet.net.client.rpc.values import KeyValue
 
 from ..base import Anomaly, FeatureClient
@@ -36,7 +36,7 @@ class _Contender(Holder[LockHandle]):
     ) -> None:
         super().__init__(feature, name, api)
         self.participant = participant
-        self.value = value  # what it publishes; "" unless it campaigns
+        self.value = value  # of its key; "" for a semaphore, whose keys are not checked
         self.release = trio.Event()  # ends the body
 
 
@@ -126,6 +126,7 @@ class _WaitQueueModel:
             scope = db.semaphore(name, self.size, ttl=_TTL, wait=wait)
         elif self.rng.random() < 0.4:
             api = "db.lock()"
+            value = recipe_label("lock").decode()
             scope = db.lock(name, ttl=_TTL, wait=wait)
         else:
             api = "Election.campaign()"
