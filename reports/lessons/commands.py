@@ -13,7 +13,7 @@ from tercet.reports.i18n import LANGUAGES
 from tercet.reports.player.export import core_option, export_page
 from tercet.reports.player.page import Play
 from tercet.reports.player.server import PlayerServer, serve
-from tercet.sim.common.output_files import OutputFile
+from tercet.sim.common.output_files import EXPORT, OutputFile
 
 from .causes import check_causes
 from .lesson import Lesson, course, in_language, load_lesson
@@ -131,6 +131,7 @@ def export_command(
         raise click.UsageError("specify at least one lesson, or use --all")
     plays = [play for play, _ in _select_plays(() if everything else names)]
     target = output or Path("raft-course.html" if everything else f"{plays[0].name}.html")
+    EXPORT.require_replaceable(target)
     try:
         click.echo(
             export_page(plays, target, core, title=TITLE, language=language or "", rule_index=rule_index())

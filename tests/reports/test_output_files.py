@@ -23,6 +23,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trace_bytes: bytes) -
     Path("run.trace").write_bytes(trace_bytes)
     Path("own.html").write_text("<!doctype html><h1>My page</h1>")
     Path("own.py").touch()
+    for default_output in ("run.svg", "majority.html"):
+        Path(default_output).write_text("My notes")
     save_plan(Path("run"), Plan.of(seed=1, nodes=1))
 
 
@@ -35,6 +37,8 @@ def contents() -> dict[Path, bytes]:
     [
         (trace, "export run.trace -o run.trace"),
         (trace, "export run.trace -o own.html"),
+        (trace, "export run.trace --svg"),
+        (lesson, "export majority --core none"),
         (lesson, "export majority --core none -o own.html"),
         (lab, "check own.py"),
         (explore, "--trace own.html"),

@@ -37,4 +37,10 @@ if (packedPlayer) {
   document.getElementById("hint").hidden = false;
   document.body.classList.add("playable");
   document.addEventListener("click", onClick);
+  // Escape in the player's frame does not reach the dialog.
+  addEventListener("message", ({ data }) => {
+    if (data === "close-player") {
+      document.getElementById("player").close();
+    }
+  });
 }

@@ -220,6 +220,11 @@ def test_object_opens_its_story_and_the_back_button_returns(address: str, tmp_pa
         browser.wait(f"{shown}.join() === 'story'")
         browser.evaluate("document.querySelector('#story li').click()")
         assert browser.evaluate("document.getElementById('player').open")
+        browser.wait("document.querySelector('iframe').contentDocument?.body?.dataset.step")
+        browser.evaluate("frames[0].focus()")
+        browser.wait("document.activeElement.matches('iframe')")
+        browser.press("Escape")
+        browser.wait("!document.getElementById('player').open")
 
 
 def test_line_of_a_member_links_to_its_own_step(run: Path) -> None:
