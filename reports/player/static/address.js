@@ -9,7 +9,7 @@
 
 /** A name without a slash after it cannot start with a digit. The last group is whatever does not fit. */
 const FRAGMENT = /^#?(?:([^/?]*(?=\/)|[^/?\d][^/?]*)\/?)?(\d*)(?:\?(.*))?(.*)$/s;
-const TURN = /^(-?\d+):(.+)$/s;
+const TURN = /^(-?\d+):([^,]+(?:,[^,]+)*)$/s;
 /** Browsers limit the rate of history updates. */
 const UPDATE_DELAY_MS = 150;
 
@@ -23,9 +23,9 @@ let startsEntry = false;
  * @returns {Address & {isDamaged: boolean}}
  */
 export function parseAddress(fragment) {
-  const [, encodedName = "", digits, chain = "", rest] = FRAGMENT.exec(fragment);
+  const [, encodedName = "", digits, chain, rest] = FRAGMENT.exec(fragment);
   const name = decode(encodedName);
-  const turns = decode(chain)?.split(";").filter(Boolean).map(parseTurn);
+  const turns = chain === undefined ? [] : decode(chain)?.split(";").map(parseTurn);
   if (name === null || rest || !turns || turns.includes(null)) {
     return { name: name ?? "", position: null, turns: [], isDamaged: true };
   }

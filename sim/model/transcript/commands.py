@@ -135,6 +135,8 @@ class Transcript:
         lines: list[str] = []
         self.env.lines = lines
         for command in commands:
+            if not command.strip():
+                raise BadCommand(f"empty command {command!r}")
             word, *rest = command.split()
             if word == "quietly" and rest:
                 earlier_line_count = len(lines)

@@ -88,6 +88,7 @@ def test_disabled_rule_reports_violated_property() -> None:
     ("turn", "message"),
     [
         (Branch(10**6, ("go 1",)), "there is no record 1000000"),
+        (Branch(50, ("crash n1", " ")), "empty command ' '"),
         (Branch(50, ("explode n1",)), "unknown command 'explode'"),
         (Branch(50, ("without mercy",)), "unknown rule 'mercy'; valid rules: persistent term"),
         (Branch(50, ("go 1000000",)), "need 0 to 10000 times"),
