@@ -16,6 +16,7 @@ import tercet
 from tercet.core.trace import Step
 from tercet.net.real.client_world import process_name
 from tercet.net.server.console import live_trace
+from tercet.net.statemachine.admin.inspection import SKIPPED_MAX
 from tercet.net.telemetry import flight_recorder
 from tercet.reports.player.live import LivePlayer
 
@@ -164,6 +165,34 @@ def test_one_action_retries_the_failed_jobs_of_a_group(member: Member, page: Bro
     expect_text(page, "Retried: 299 of 300 jobs. Skipped: 1,", NOTICE)
     expect(page, f"{JOB_COUNT} === '0 jobs'")
     assert (failed_keys(member, MARKUP), failed_keys(member, "bob")) == ([], [100, 101, 102])
+
+
+def test_link_that_ends_inside_a_character_does_not_select_all_groups(member: Member, page: Browser) -> None:
+    add_failed_jobs(member, range(200, 202), "caf\u00e9")
+    visit(page, member, "machines?name=mail&table=outbox&state=failed&group=caf%C3")
+    expect(page, JOB_COUNT)
+    assert page.evaluate(JOB_COUNT) == "0 jobs"
+    expect_text(page, 'failed, group "caf')
+
+
+def test_filter_finds_a_group_after_many_other_jobs(tmp_path: Path, page: Browser) -> None:
+    def add_other_jobs(first: int, count: int) -> None:
+        for key in range(first, first + count, 1000):
+            call_mail(member, "send_many", key, 1000, "other")
+
+    with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
+        (member,) = cluster.members
+        wait_for_machines(member)
+        call_mail(member, "send_many", 999_999, 1, "rare")
+        add_other_jobs(0, SKIPPED_MAX)
+        visit(page, member, "machines?name=mail&table=outbox&group=rare")
+        expect(page, f"{JOB_COUNT} === '1 job'")
+        assert "999999" in page.evaluate(TEXT)
+
+        add_other_jobs(SKIPPED_MAX, 2 * SKIPPED_MAX)
+        expect(page, f"{JOB_COUNT} === 'an unknown number of jobs'")
+        page.evaluate("document.querySelector('[data-part^=Jobs] .between button:last-child').click()")
+        expect_text(page, "999999")
 
 
 def test_paused_job_offers_each_resume_that_it_needs(member: Member, page: Browser) -> None:

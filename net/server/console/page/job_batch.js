@@ -12,8 +12,8 @@ import { session } from "./session.js";
 const LISTED_PER_REQUEST = 1000;
 const CHANGED_PER_REQUEST = 200;
 const SELECTED_JOBS_MAX = 1_000_000;
-/** The view repeats its count after every change, so the count ends after this many requests. */
-const COUNT_REQUESTS_MAX = 3;
+/** The view repeats its count and its search after every change, so each ends after this many requests. */
+export const SCAN_REQUESTS_MAX = 3;
 
 /** @typedef {{machine: string, field: string, state: string, group: string}} Selection "" selects all. */
 
@@ -39,7 +39,9 @@ export async function countJobs(selection, signal) {
   for await (const { jobs, isLast } of pagesOf(selection, signal)) {
     total += jobs.length;
     requests++;
-    if (requests === COUNT_REQUESTS_MAX && !isLast) return `at least ${plural(total, "job")}`;
+    if (requests === SCAN_REQUESTS_MAX && !isLast) {
+      return total ? `at least ${plural(total, "job")}` : "an unknown number of jobs";
+    }
   }
   return plural(total, "job");
 }

@@ -3,7 +3,7 @@
 
 import { changeButton, changeInDialog } from "./actions.js";
 import { callWithLeader } from "./api.js";
-import { decodeText, encodeText } from "./bytes.js";
+import { decodeText, encodeText, escapeBytes } from "./bytes.js";
 import { button, fact, h, note, table } from "./dom.js";
 import { count, dateAndTime, duration, hexadecimal, plural } from "./format.js";
 import { retryAllButton } from "./job_batch.js";
@@ -22,7 +22,8 @@ export const GROUP_COLUMNS = ["Group", "Controls", "Jobs"];
 /** Return the job table, state, group and key that the URL names. Each is "" if it names none. */
 export function currentJobChoice() {
   const { parameters } = currentRoute();
-  const text = (name) => decodeText(parameters[name] ?? "") ?? "";
+  // A link may be cut off inside a character. As "", such a group would select the jobs of all groups.
+  const text = (name) => decodeText(parameters[name] ?? "") ?? escapeBytes(parameters[name]);
   return { field: text("table"), state: text("state"), group: text("group"), key: text("key") };
 }
 

@@ -6,7 +6,7 @@ import { encodeText } from "./bytes.js";
 import { button, h, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
 import { dateAndTime, plural, size } from "./format.js";
-import { countJobs } from "./job_batch.js";
+import { countJobs, SCAN_REQUESTS_MAX } from "./job_batch.js";
 import {
   currentJobChoice,
   GROUP_COLUMNS,
@@ -77,12 +77,20 @@ async function inspectJobTable(machine, { field, state, group, key }, read, sign
       return { problem: error.message };
     }
   }
+  // The member ends a page after it has skipped many jobs, even if the page is still empty.
+  async function findJobs(selection) {
+    let page = await readOrExplain("jobs", selection);
+    for (let requests = 1; requests < SCAN_REQUESTS_MAX && page.next && !page.jobs; requests++) {
+      page = await readOrExplain("jobs", { ...selection, after: page.next });
+    }
+    return page;
+  }
   async function amountOf(jobs) {
     if (!group) return plural(jobs.fields[0].job_table[state] ?? 0, "job");
     return await countJobs({ machine, field, state, group }, signal);
   }
   const selection = key ? { prefix: key } : { job_state: state, job_group: group };
-  const jobs = key || state || group ? await readOrExplain("jobs", selection) : null;
+  const jobs = key || state || group ? await findJobs(selection) : null;
   return {
     field,
     state,
