@@ -20,7 +20,12 @@ async function showStep(step) {
     dialog.showModal();
   }
   playerAddress ??= unpackPlayer();
-  dialog.querySelector("iframe").src = `${await playerAddress}#${step}`;
+  const frame = dialog.querySelector("iframe");
+  frame.src = `${await playerAddress}#${step}`;
+  // On the dialog's button, the arrow keys would do nothing, and Space would close the player.
+  frame.contentWindow.focus();
+  // In a report that is opened as a file, the frame loses the focus when it loads the player.
+  frame.addEventListener("load", () => frame.contentWindow.focus(), { once: true });
 }
 
 function onClick(event) {

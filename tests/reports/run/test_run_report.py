@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -30,7 +31,7 @@ from tercet.sim.recording.timeline import FaultEvent, PanicEvent, StepEvent
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.tiers import nightly
-from tests.support.reports.browser import Browser, needs_browser
+from tests.support.reports.browser import TIMEOUT_SECONDS, Browser, needs_browser
 from tests.support.reports.run.story_lines import page_lines, terminal_lines
 
 #: Plans with a planted bug that sends progress notifications ahead of earlier events.
@@ -221,10 +222,21 @@ def test_object_opens_its_story_and_the_back_button_returns(address: str, tmp_pa
         browser.evaluate("document.querySelector('#story li').click()")
         assert browser.evaluate("document.getElementById('player').open")
         browser.wait("document.querySelector('iframe').contentDocument?.body?.dataset.step")
-        browser.evaluate("frames[0].focus()")
-        browser.wait("document.activeElement.matches('iframe')")
+        assert browser.evaluate("document.activeElement.matches('iframe')")  # so that the player's keys work
         browser.press("Escape")
         browser.wait("!document.getElementById('player').open")
+
+
+@needs_browser
+def test_player_gets_the_keys_in_a_report_that_is_opened_as_a_file(run: Path, tmp_path: Path) -> None:
+    with Browser(tmp_path) as browser:
+        browser.open((run / "report.html").as_uri())
+        browser.evaluate("document.querySelector('#story li').click()")
+        browser.wait("document.querySelector('iframe').contentDocument === null")  # it has another origin
+        end = time.monotonic() + TIMEOUT_SECONDS
+        while browser.evaluate("document.getElementById('player').open"):
+            assert time.monotonic() < end, "Escape does not reach the player"
+            browser.press("Escape")  # the page cannot see when the player has started
 
 
 def test_line_of_a_member_links_to_its_own_step(run: Path) -> None:
