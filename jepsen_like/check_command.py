@@ -152,7 +152,8 @@ def check(
     if initial and callable(model):
         raise click.UsageError("--initial does not apply to a class: set the initial state in the class")
     if report is not None:
-        _remove_earlier_report(report, histories)
+        HISTORY_PAGE.require_replaceable(report, inputs=histories)
+        HISTORY_PAGE.remove_earlier(report)
     limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
     statuses: list[Status] = []
     try:
@@ -183,13 +184,6 @@ def check(
         traceback.print_exc()
         statuses.append("unknown")
     sys.exit(EXIT_CODES[worst(statuses)])
-
-
-def _remove_earlier_report(report: Path, histories: tuple[Path, ...]) -> None:
-    """Delete the page of an earlier check. Raise ``click.UsageError`` if the file is also an input."""
-    if report.exists() and any(path.exists() and path.samefile(report) for path in histories):
-        raise click.UsageError(f"--report {report} is one of the histories, so it is not overwritten")
-    HISTORY_PAGE.remove_earlier(report)
 
 
 def _not_understood(reason: str) -> Verdict:

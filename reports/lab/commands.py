@@ -132,7 +132,7 @@ def _check_file(file: Path, parts: list[Part], runs: int, seed: int) -> None:
     sys.stdin = io.StringIO()  # input() raises EOFError instead of blocking
     page = file.with_suffix(".html")
     absolute_page = page.absolute()  # the server may change the working directory
-    EXPORT.require_replaceable(page)
+    EXPORT.require_replaceable(page, inputs=[file])
     EXPORT.remove_earlier(page)
     try:
         server_class = load_server(file)

@@ -120,7 +120,9 @@ def check_command(names: tuple[str, ...]) -> None:
 @lesson.command("export", short_help="Export lessons as an offline HTML page.")
 @_names
 @click.option("--all", "everything", is_flag=True, help="Export the whole course.")
-@click.option("-o", "--output", type=OutputFile(), help="Output file. Default: the lesson's name plus .html.")
+@click.option(
+    "-o", "--output", type=OutputFile(EXPORT), help="Output file. Default: the lesson's name plus .html."
+)
 @core_option("beside")
 @_language
 def export_command(

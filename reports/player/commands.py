@@ -16,7 +16,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
 from tercet.net.common.user_files import UnusableFile, read_content
-from tercet.sim.common.output_files import EXPORT, OutputFile
+from tercet.sim.common.output_files import CBOR_TRACE, EXPORT, OutputFile
 
 from ..i18n import render_phrase
 from ..trace.cbor import load_trace, pack_trace
@@ -181,7 +181,8 @@ def export(
     """Export a trace as a self-contained HTML player, a static SVG diagram, or CBOR records."""
     merged = _read(files)
     target = output or files[0].with_suffix(f".{form}")
-    EXPORT.require_replaceable(target)
+    kind = CBOR_TRACE if form == "cbor" else EXPORT
+    kind.require_replaceable(target, inputs=files)
     written = str(target)
     try:
         if form == "html":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -13,7 +14,7 @@ _START_BYTES: Final = 2**20  # enough to get past the style sheet of a page
 
 
 class OutputKind(NamedTuple):
-    """The files that an option writes. No command reads a kind that it writes, so its inputs are safe."""
+    """The files that an option writes."""
 
     description: str
     start: bytes  # a regular expression that the start of such a file matches
@@ -25,8 +26,10 @@ class OutputKind(NamedTuple):
         with path.open("rb") as file:
             return re.match(self.start, file.read(_START_BYTES), re.DOTALL) is not None
 
-    def require_replaceable(self, path: Path) -> None:
-        """Raise ``click.BadParameter`` if writing to the path would destroy data of another kind."""
+    def require_replaceable(self, path: Path, inputs: Iterable[Path] = ()) -> None:
+        """Raise ``click.BadParameter`` if the path is one of the inputs, or has data of another kind."""
+        if path.exists() and any(file.exists() and file.samefile(path) for file in inputs):
+            raise click.BadParameter(f"{path} is an input of this command, so it is not overwritten")
         has_data = path.is_file() and path.stat().st_size > 0
         if has_data and not self.describes(path):
             raise click.BadParameter(f"{path} exists and is not {self.description}, so it is not overwritten")
@@ -39,7 +42,8 @@ class OutputKind(NamedTuple):
 
 TRACE: Final = OutputKind("a trace", rb"TERCETTR")
 HISTORY_PAGE: Final = OutputKind("a history's report", rb'<!doctype html>.*<body class="invalid history">')
-#: A trace in CBOR is not among these, because it is also an input of the command that exports it.
+#: A CBOR map whose first entry is "format": "tercet-trace". Each text follows a byte with its length.
+CBOR_TRACE: Final = OutputKind("a trace in CBOR", rb"[\xa0-\xbf]\x66format\x6ctercet-trace")
 EXPORT: Final = OutputKind(
     "a page or a diagram of the player",
     rb'<!doctype html>.*<dl id="facts">.*<script type="application/json" id="data">'
@@ -48,9 +52,12 @@ EXPORT: Final = OutputKind(
 
 
 class OutputFile(click.Path):
-    """Click parameter type for an output file. An existing file must be empty or of the same kind."""
+    """Click parameter type for an output file. An existing file must be empty or of the same kind.
 
-    def __init__(self, kind: OutputKind = EXPORT) -> None:
+    Without a kind, the command must call ``require_replaceable`` when it has chosen the file and its kind.
+    """
+
+    def __init__(self, kind: OutputKind | None = None) -> None:
         super().__init__(path_type=Path, dir_okay=False, writable=True)
         self._kind = kind
 
@@ -60,5 +67,6 @@ class OutputFile(click.Path):
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
             missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)
-        self._kind.require_replaceable(path)
+        if self._kind is not None:
+            self._kind.require_replaceable(path)
         return path

@@ -12,6 +12,7 @@ from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.store import save_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.explore_command import explore
+from tercet.jepsen_like.history.cbor_seq import write_sequence
 from tercet.reports.lab.commands import lab
 from tercet.reports.lessons.commands import lesson
 from tercet.reports.player.commands import trace
@@ -60,6 +61,34 @@ def test_export_replaces_an_empty_file_and_its_earlier_output(form: str) -> None
     for title in ("first title", "second title"):
         CliRunner().invoke(trace, ["export", "run.trace", "--format", form, "--title", title, "-o", "output"])
         assert title in Path("output").read_text()
+
+
+def test_cbor_export_replaces_its_earlier_output() -> None:
+    for _ in range(2):
+        result = CliRunner().invoke(trace, ["export", "run.trace", "--format", "cbor"])
+        assert result.exit_code == 0, result.output
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [
+        (trace, "export run.cbor --format cbor"),
+        (trace, "export run.trace run.cbor --format cbor -o link"),
+        (trace, "export run.trace -o run.cbor"),
+        (trace, "export run.trace --format cbor -o run.html"),
+        (trace, "export run.trace --format cbor -o history.cbor"),
+        (lab, "check run.html"),
+    ],
+)
+def test_export_is_kept_if_it_is_an_input_or_of_another_kind(command: click.Command, arguments: str) -> None:
+    for form in ("cbor", "html"):
+        assert CliRunner().invoke(trace, ["export", "run.trace", "--format", form]).exit_code == 0
+    Path("link").symlink_to("run.cbor")
+    Path("history.cbor").write_bytes(b"".join(write_sequence("tercet-history", 1, [])))
+    before = contents()
+    result = CliRunner().invoke(command, arguments.split())
+    assert result.exit_code == 2 and "is not overwritten" in result.stderr, result.output
+    assert contents() == before
 
 
 def test_lab_deletes_the_page_of_an_earlier_failure() -> None:
