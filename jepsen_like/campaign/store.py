@@ -182,9 +182,7 @@ def load_plan(directory: Path) -> Plan:
     path = directory / "plan.json" if directory.is_dir() else directory
     try:
         return msgspec.json.decode(read_text(path), type=Plan)
-    except UnusableFile as error:
-        raise ValueError(f"cannot read {path}: {error}") from error
-    except (OSError, msgspec.MsgspecError) as error:
+    except (OSError, UnusableFile, msgspec.MsgspecError) as error:
         raise _unreadable_run(directory, path, error) from error
 
 

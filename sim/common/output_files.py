@@ -36,8 +36,9 @@ class OutputKind(NamedTuple):
 
     def remove_earlier(self, path: Path) -> None:
         """Delete the output of an earlier command, which a reader would take for that of this one."""
-        if self.describes(path):
-            path.resolve().unlink()
+        # A link may lead to an archived page, and /dev/stdout to a file with many.
+        if self.describes(path) and not path.is_symlink():
+            path.unlink()
 
 
 TRACE: Final = OutputKind("a trace", rb"TERCETTR")

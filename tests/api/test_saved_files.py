@@ -63,7 +63,7 @@ def test_unreadable_history_trace_or_plan_is_named(cause: str) -> None:
     for result in (CliRunner().invoke(check, ["saved"]), CliRunner().invoke(trace, ["verify", "saved"])):
         assert result.exit_code == 2
         assert "saved: " in result.output and cause in result.output
-    with pytest.raises(ValueError, match=f"saved: .*{cause}"):
+    with pytest.raises(ValueError, match=f"saved.*: .*{cause}"):
         load_plan(Path("saved"))
 
 

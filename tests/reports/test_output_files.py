@@ -97,3 +97,11 @@ def test_lab_deletes_the_page_of_an_earlier_failure() -> None:
     assert Path("server.html").exists()
     CliRunner().invoke(lab, ["check", "server.py"])
     assert not Path("server.html").exists()
+
+
+def test_page_behind_a_link_is_not_deleted() -> None:
+    CliRunner().invoke(trace, ["export", "run.trace", "-o", "archived.html"])
+    Path("server.html").symlink_to("archived.html")
+    Path("server.py").touch()
+    CliRunner().invoke(lab, ["check", "server.py"])
+    assert Path("archived.html").exists()

@@ -194,7 +194,8 @@ net/statemachine/jobs/stored.py:
   _Layout.__init__: Only a job table that an earlier build has stored lacks some parts.
 net/statemachine/jobs/transfer.py:
   why_unreadable: The workers of the workload have the active class. test_progress.py draws other ones.
-  _without_enum_values: The jobs of the workload have no enum and no union.
+net/statemachine/evolution/enums.py:
+  without_enum_values: The jobs of the workload have no enum and no union.
 net/statemachine/admin/lifecycle.py:
   _check_rows_fit_quota: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.

@@ -656,7 +656,7 @@ NO_FURTHER_ACCESS = {
     "EventsRequest": "types version",
     # These select from a state that is authorized as a whole, or from the caller's own session.
     "InspectRequest": "limit after prefix job_state job_group",
-    "TableCursor": "feed position next_key",
+    "TableCursor": "feed position next_key format",
     "AttemptsRequest": "tokens cancelled",
     "Session": "first_pending",
     # These RPCs reuse ``CallRequest``, and ignore these fields or reject them.
