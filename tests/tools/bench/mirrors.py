@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from statistics import median
 from typing import Any, Final
 
 import anyio
@@ -18,7 +19,7 @@ import trio
 import tercet
 
 from .nodes import Node, serve_calls
-from tests.tools.cpu_time import thread_cpu_seconds
+from tests.tools.cpu_time import cpu_seconds
 
 _MODULE: Final = "tests.tools.bench.mirrors"
 _FILL_ROWS: Final = 5000
@@ -86,7 +87,7 @@ async def _serve() -> None:
 
 
 def _members_cpu(cluster: tercet.LocalCluster) -> float:
-    return sum(sum(thread_cpu_seconds(cluster._processes.pid(name)).values()) for name in cluster.members)
+    return sum(cpu_seconds(cluster._processes.pid(name)) for name in cluster.members)
 
 
 def _cpu_of(cluster: tercet.LocalCluster, function: Callable[[], object]) -> tuple[float, float]:
@@ -120,14 +121,20 @@ def _measure_costs(cluster: tercet.LocalCluster, db: tercet.SyncClient, seconds:
         click.echo(f"look-up, {library}: {microseconds:.2f} us")
     query = sum(_cpu_of(cluster, lambda: [db.call(Flags.get, 7) for _ in range(_QUERIES)])) / _QUERIES
     click.echo(f"query, client and members: {query * 1e6:.0f} us")
-    _, without = _cpu_of(cluster, lambda: time.sleep(seconds))
     with ExitStack() as stack:
         Node(stack, _MODULE).call("open", cluster.endpoints, _IDLE_MIRRORS, 5)
-        _, idle = _cpu_of(cluster, lambda: time.sleep(seconds))
+        idle = _idle_share(cluster, seconds)
+    without = _idle_share(cluster, seconds)
     click.echo(
-        f"idle members: {without / seconds:.1%} of a core; with {_IDLE_MIRRORS} mirrors "
-        f"{idle / seconds:.1%}, ratio {idle / without:.2f}"
+        f"idle members: {without:.1%} of a core; with {_IDLE_MIRRORS} mirrors {idle:.1%}, "
+        f"ratio {idle / without:.2f}"
     )
+
+
+def _idle_share(cluster: tercet.LocalCluster, seconds: float) -> float:
+    """Return the members' share of a core. The median leaves out their periodic check of all rows."""
+    period = seconds / 5
+    return median(_cpu_of(cluster, lambda: time.sleep(period))[1] for _ in range(5)) / period
 
 
 async def _load(endpoints: str, seconds: float, callers: int, call: Callable[..., Any]) -> int:
