@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ def frozen(*members: Member) -> Iterator[None]:
     processes = [member.process for member in members if member.process is not None]
     for process in processes:
         process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)  # until then, other threads of etcd still confirm a read
     try:
         yield
     finally:
