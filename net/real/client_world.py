@@ -44,11 +44,9 @@ def client_world(name: str) -> World:
     return _world_of(name, os.getpid())  # a child process must not repeat its parent's random numbers
 
 
-def process_name() -> str:
-    """Return ``HOST:PID`` or, in the simulator, the name of the caller's host."""
-    if (simulated := CURRENT_WORLD.get(None)) is not None:
-        return simulated.name
-    return f"{socket.gethostname()}:{os.getpid()}"
+def process_name(world: World) -> str:
+    """Return ``HOST:PID`` or, for a simulated world, the name of its host."""
+    return f"{socket.gethostname()}:{os.getpid()}" if isinstance(world.clock, RealClock) else world.name
 
 
 @cache

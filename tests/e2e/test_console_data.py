@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import socket
 import threading
 import urllib.request
 from collections import Counter
@@ -21,7 +23,6 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import tercet
-from tercet.net.real.client_world import process_name
 
 from tests.support.e2e.console_page import (
     CONTENT,
@@ -232,7 +233,7 @@ def test_semaphore_shows_its_holders_and_waiters(member: Member, page: Browser) 
         expect_text(page, "22 of 22 slots held", card("gpus"))
         expect_text(page, "No waiters", card("gpus"))
         assert listed(page, "gpus", "holders") == [
-            f"{process_name()} (lease {slot.lease.id:x})" for slot in slots[:20]
+            f"{socket.gethostname()}:{os.getpid()} (lease {slot.lease.id:x})" for slot in slots[:20]
         ]
         pool.submit(wait_for_slot)
         expect(page, "document.querySelectorAll('[data-contest=gpus] .queue li').length === 1")
@@ -268,7 +269,9 @@ def test_other_keys_under_the_prefix_of_a_lock_are_no_contenders(member: Member,
         db.lock("jobs/a", ttl=600),
     ):
         visit(page, member, "leases")
-        expect_text(page, f"Held by {process_name()} (lease {held.lease.id:x})", card("jobs"))
+        expect_text(
+            page, f"Held by {socket.gethostname()}:{os.getpid()} (lease {held.lease.id:x})", card("jobs")
+        )
         expect_text(page, "the older key jobs/config", card("jobs"))
         assert listed(page, "jobs", "queue") == []
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -14,7 +16,6 @@ import trio
 
 import tercet
 from tercet.core.trace import Step
-from tercet.net.real.client_world import process_name
 from tercet.net.server.console import live_trace
 from tercet.net.statemachine.admin.inspection import SKIPPED_MAX
 from tercet.net.telemetry import flight_recorder
@@ -255,7 +256,7 @@ def test_lock_names_the_process_of_each_contender(member: Member, page: Browser)
             call(member, "lease/grant", ID=lease, TTL=3600)
             put(member, f"backup/{lease}", value, lease)
         visit(page, member, "leases")
-        expect_text(page, f"Held by {process_name()} (lease {held.lease.id:x})")
+        expect_text(page, f"Held by {socket.gethostname()}:{os.getpid()} (lease {held.lease.id:x})")
         waiters = page.evaluate("document.querySelector('[data-contest=backup] .queue').innerText")
         assert waiters.splitlines() == [f"{MARKUP}:7 (lease 5)", "lease 6"]
         assert_fits(page)

@@ -126,7 +126,7 @@ class _WaitQueueModel:
             scope = db.semaphore(name, self.size, ttl=_TTL, wait=wait)
         elif self.rng.random() < 0.4:
             api = "db.lock()"
-            value = recipe_label("lock").decode()
+            value = recipe_label(participant.client.world, "lock").decode()
             scope = db.lock(name, ttl=_TTL, wait=wait)
         else:
             api = "Election.campaign()"
