@@ -64,13 +64,13 @@ class _MemberRecording:
         self.count = -1
         #: The steps before each interruption, and then the latest ones. Each list starts with a summary of
         #: the member's state, so it is retained or dropped as a whole.
-        self._parts: list[list[Step]] = []
+        self._segments: list[list[Step]] = []
         #: The time of the first of the failed requests since the last response, in ns.
         self.unreachable_since: int | None = None
 
     @property
     def steps(self) -> list[Step]:
-        return [step for part in self._parts for step in part]
+        return [step for segment in self._segments for step in segment]
 
     def merge(self, recording: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording that was requested at ``sent_ns`` and has arrived at ``now_ns``.
@@ -85,10 +85,10 @@ class _MemberRecording:
             msgspec.structs.replace(step, time_ns=step.time_ns - skew_ns) for step in recording.steps
         ]
         # The recordings do not overlap if the member has restarted, or has discarded the steps in between.
-        self._parts = [part for part in self._parts if part[-1].time_ns < new_steps[0].time_ns]
-        self._parts.append(new_steps)
-        while sum(map(len, self._parts[1:])) > STEPS_MAX // 2:
-            del self._parts[0]
+        self._segments = [segment for segment in self._segments if segment[-1].time_ns < new_steps[0].time_ns]
+        self._segments.append(new_steps)
+        while sum(map(len, self._segments[1:])) > STEPS_MAX // 2:
+            del self._segments[0]
         self.count = recording.count
 
     def mark(self) -> str:
@@ -97,11 +97,11 @@ class _MemberRecording:
 
     def notes(self, member_id: int, name: str, first_ns: int | None) -> Iterator[Note]:
         """Yield notes about the missing steps. ``first_ns`` starts the trace; None if it has no steps."""
-        for part in self._parts[:-1]:
-            yield Note(member_id, part[-1].time_ns, "crash", _RECORDING_ENDS, (name,))
+        for segment in self._segments[:-1]:
+            yield Note(member_id, segment[-1].time_ns, "crash", _RECORDING_ENDS, (name,))
         if self.unreachable_since is None:
             return
-        last_ns = self._parts[-1][-1].time_ns if self._parts else first_ns
+        last_ns = self._segments[-1][-1].time_ns if self._segments else first_ns
         if last_ns is not None:
             yield Note(member_id, last_ns, "crash", _RECORDING_ENDS, (name,))
         yield Note(member_id, self.unreachable_since, "crash", _UNREACHABLE, (name,))

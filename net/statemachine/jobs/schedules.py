@@ -74,7 +74,7 @@ def _first_run(fields: list[str], local: datetime, time: float) -> float:
             break
         existing = _first_existing(match)
         if existing != match and not is_fixed:
-            local = existing - timedelta(seconds=1)
+            local = existing - timedelta(seconds=1)  # Fixed: the resolution of a schedule.
             continue
         for fold in (0,) if is_fixed else (0, 1):
             run = existing.replace(fold=fold).timestamp()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+import trio
 
 from tercet.core.raft.types import TransferLeader
 from tercet.net.server.http.debug import variables
@@ -54,9 +55,11 @@ def test_follower_with_a_slow_disk_reports_the_new_term_and_its_leader_after_the
         outputs = await _reported(simulation, slow)
         assert outputs == dict.fromkeys(outputs, (old_term, 0))
 
-        await simulation.sim.sleep(5)
-        health = await cluster.services[successor].health_monitor.health()
-        assert health.summary.endswith(f"{slow} has a stalled disk.")
+        # The seed chooses the length of each fsync, and only a long one counts as a stall.
+        monitor = cluster.services[successor].health_monitor
+        with trio.fail_after(2 * _FSYNC_SECONDS):
+            while not (await monitor.health()).summary.endswith(f"{slow} has a stalled disk."):
+                await simulation.sim.sleep(0.5)
 
         simulation.nemesis.heal()
         await simulation.sim.sleep(2 * _FSYNC_SECONDS)
