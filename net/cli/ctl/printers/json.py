@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import json
 import re
-from base64 import b64encode
-from collections.abc import Callable
+from binascii import b2a_base64
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
+from operator import attrgetter
 from typing import Any, Final
 
 from ..output import write
 
+#: The items of a list that are encoded together. It bounds the memory for intermediate texts.
+_BATCH_ITEMS: Final = 1000
+_CPP_BOOL: Final = 7
 _CPP_MESSAGE: Final = 10
 _CPP_STRING: Final = 9
 _TYPE_BYTES: Final = 12
@@ -29,60 +34,71 @@ def _json_string(value: str) -> str:
 
 
 def _bytes(value: bytes) -> str:
-    return f'"{b64encode(value).decode()}"'
+    return f'"{b2a_base64(value, newline=False).decode()}"'
 
 
-def _value(field: Any, value: Any) -> str:
+def _texts(field: Any, values: Sequence[Any]) -> Iterable[object]:
+    """Return objects whose ``str`` is the JSON for each of these values of a field."""
     if field.cpp_type == _CPP_MESSAGE:
-        return message_json(value)
+        return _objects(values)
     if field.type == _TYPE_BYTES:
-        return _bytes(value)
+        return map(_bytes, values)
     if field.cpp_type == _CPP_STRING:
-        return _json_string(value)
-    if isinstance(value, bool):
-        return _bool_text(value)
-    return str(value)
+        return map(_json_string, values)
+    return map(_bool_text, values) if field.cpp_type == _CPP_BOOL else values
 
 
-def _is_set(message: Any, field: Any) -> bool:
-    """Return whether Go's encoder writes a field. It omits empty lists, absent messages and zero values."""
+def _column(field: Any, messages: Sequence[Any]) -> list[str]:
+    """Return a field of each message as ``,"name":value``.
+
+    The text is "" where Go's encoder omits the field: for an empty list, an absent message or a zero value.
+    """
+    values = list(map(attrgetter(field.name), messages))
+    are_set = [message.HasField(field.name) for message in messages] if field.has_presence else values
+    set_values = list(compress(values, are_set))
+    start = f',"{field.name}":'
+    end = ""
     if field.containing_oneof is not None:
-        return bool(message.WhichOneof(field.containing_oneof.name) == field.name)
-    if field.cpp_type == _CPP_MESSAGE and not field.is_repeated:
-        return bool(message.HasField(field.name))
-    return bool(getattr(message, field.name))
-
-
-def _json_field(field: Any, value: Any) -> str:
-    """Return one field as ``"name":value``."""
+        # In Go's structs, a oneof is an object of its own, named after the oneof, with the field that is set.
+        start = f',"{field.containing_oneof.name.capitalize()}":{{"{field.name}":'
+        end = "}"
     if field.is_repeated:
-        items = ",".join(_value(field, item) for item in value)
-        return f'"{field.name}":[{items}]'
-    text = f'"{field.name}":{_value(field, value)}'
-    if field.containing_oneof is None:
-        return text
-    # In Go's structs, a oneof is an object of its own, named after the oneof, with the field that is set.
-    return f'"{field.containing_oneof.name.capitalize()}":{{{text}}}'
+        texts = [f"{start}{_array(field, items)}" for items in set_values]
+    else:
+        texts = [f"{start}{text}{end}" for text in _texts(field, set_values)]
+    if len(texts) == len(messages):
+        return texts
+    remaining = iter(texts)
+    return [next(remaining) if is_set else "" for is_set in are_set]
 
 
-def _json_fields(message: Any) -> list[str]:
-    """Return the fields that are set, as ``"name":value``."""
-    fields = [field for field in message.DESCRIPTOR.fields if _is_set(message, field)]
-    return [_json_field(field, getattr(message, field.name)) for field in fields]
+def _array(field: Any, items: Sequence[Any]) -> str:
+    batches = (items[first : first + _BATCH_ITEMS] for first in range(0, len(items), _BATCH_ITEMS))
+    return f"[{','.join(','.join(map(str, _texts(field, batch))) for batch in batches)}]"
+
+
+def _objects(messages: Sequence[Any]) -> list[str]:
+    """Encode messages of one type as JSON objects. Each field's descriptor is inspected once for them all."""
+    fields = messages[0].DESCRIPTOR.fields if messages else ()
+    if not fields:
+        return ["{}"] * len(messages)
+    columns = [_column(field, messages) for field in fields]
+    return [f"{{{text[1:]}}}" for text in map("".join, zip(*columns, strict=True))]  # without the first comma
 
 
 def message_json(message: Any) -> str:
     """Encode a protobuf message as a JSON object."""
-    return "{" + ",".join(_json_fields(message)) + "}"
+    return _objects([message])[0]
 
 
 def _with_header(response: Any, *fields: str) -> str:
     """Return a JSON object with the header's fields inlined next to ``fields``."""
-    return "{" + ",".join([*_json_fields(response.header), *fields]) + "}"
+    header_fields = message_json(response.header)[1:-1]
+    return "{" + ",".join(filter(None, (header_fields, *fields))) + "}"
 
 
 def _watch(response: Any, *_: Any) -> str:
-    events = f"[{','.join(map(message_json, response.events))}]" if response.events else "null"
+    events = f"[{','.join(_objects(response.events[:]))}]" if response.events else "null"
     return (
         f'{{"Header":{message_json(response.header)},"Events":{events},'
         f'"CompactRevision":{response.compact_revision},"Canceled":{_bool_text(response.canceled)},'

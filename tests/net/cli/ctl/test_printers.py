@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -37,6 +38,18 @@ def test_get_in_simple_json_and_fields_formats(capfd: pytest.CaptureFixture[str]
         FIELDS_HEADER + '"Key" : "k<"\n"CreateRevision" : 3\n"ModRevision" : 4\n"Version" : 2\n'
         '"Value" : "v"\n"Lease" : 0\n"More" : false\n"Count" : 1\n'
     )
+
+
+def test_json_of_a_long_list_omits_the_empty_fields_of_each_item(capfd: pytest.CaptureFixture[str]) -> None:
+    events = [kv_pb2.Event(type=kv_pb2.Event.DELETE), kv_pb2.Event(kv={"key": b"k<"}, prev_kv={})]
+    assert json.loads(shown(capfd, "json", "watch", rpc.WatchResponse(events=events)))["Events"] == [
+        {"type": 1},
+        {"kv": {"key": "azw="}, "prev_kv": {}},
+    ]
+    items = [{name: n for name, step in (("version", 2), ("lease", 3)) if n % step} for n in range(2500)]
+    response = rpc.RangeResponse(kvs=items, more=True)
+    expected = json.dumps({"kvs": items, "more": True}, separators=(",", ":"))
+    assert shown(capfd, "json", "get", response) == expected + "\n"
 
 
 def test_simple_format_supports_hex(capfd: pytest.CaptureFixture[str]) -> None:
