@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from heapq import merge
 from itertools import compress
+from operator import sub
 from typing import Final, TypeVar
 
 import msgspec
@@ -26,6 +27,7 @@ from ..mvcc.chunks import (
     Chunk,
     RecordPosition,
     Rows,
+    StoredChunk,
     Values,
     missing_value,
     position_of,
@@ -35,9 +37,10 @@ from ..mvcc.chunks import (
 from ..row_key import HASHED_PREFIX
 from ..v2.snapshot import saved_rows as saved_v2
 from ..wire.proto import kv_pb2
+from .bbolt import Batch, Sizes
 from .schema import (
     BUILD,
-    Batch,
+    REVISION_KEY_BYTES,
     BatchedEntries,
     Entries,
     EtcdState,
@@ -45,12 +48,14 @@ from .schema import (
     StoredLease,
     StoredMember,
     encode_lease,
+    encode_revision,
     encode_revisions,
     encode_state,
     no_entries,
     tombstone_entry,
 )
 
+_Item = TypeVar("_Item")
 _Named = TypeVar("_Named", User, Role)
 
 #: What a snapshot does with a stored record. Only ``_SKIPPED`` is false.
@@ -188,17 +193,21 @@ class StoredKeys(BatchedEntries):
         self._first_pass_kinds: bytearray | None = None  # of every stored record, in order
 
     def batches(self) -> Iterator[Batch]:
-        return (
-            self._first_pass() if self._first_pass_kinds is None else self._later_pass(self._first_pass_kinds)
-        )
+        if self._first_pass_kinds is not None:
+            return self._later_pass(self._first_pass_kinds)
+        return (_batch_of(values_in(chunk.row), kinds) for chunk, kinds in self._first_pass())
 
-    def _first_pass(self) -> Iterator[Batch]:
-        """Yield the batches, and remember the kind of each record."""
+    def sizes(self) -> Iterator[Sizes]:
+        """Yield the sizes without decoding a value. This counts as the first pass."""
+        return (_sizes_of(chunk, kinds) for chunk, kinds in self._first_pass())
+
+    def _first_pass(self) -> Iterator[tuple[StoredChunk, bytearray]]:
+        """Yield the chunks with the kind of each record, and remember the kinds."""
         all_kinds = bytearray()
-        for chunk, values, gone in stored_chunks(self._rows):
-            kinds = self._kinds_of(chunk, gone)
+        for chunk in stored_chunks(self._rows):
+            kinds = self._kinds_of(chunk.records, chunk.gone)
             all_kinds += kinds
-            yield _batch_of(values, kinds)
+            yield chunk, kinds
         self._first_pass_kinds = all_kinds
 
     def _kinds_of(self, chunk: Chunk, gone: frozenset[RecordPosition]) -> bytearray:
@@ -241,14 +250,31 @@ def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     keys = encode_revisions(revisions, subs)
     values = list(stored_values)
     # A put is stored as etcd stores it. Only the tombstones must be encoded again.
-    position = kinds.find(_TOMBSTONE)
-    while position >= 0:
+    for position in _tombstones_in(kinds):
         try:
             deleted_key = kv_pb2.KeyValue.FromString(values[position]).key
         except DecodeError:  # only a restore that ignores checksums reads a damaged row
             raise missing_value(revisions[position], subs[position]) from None
         keys[position], values[position] = tombstone_entry(keys[position], deleted_key)
-        position = kinds.find(_TOMBSTONE, position + 1)
-    if _SKIPPED in kinds:  # ``compress`` omits the entries of that kind, because it is 0
-        return list(compress(keys, kinds)), list(compress(values, kinds))
-    return keys, values
+    return _without_skipped(keys, kinds), _without_skipped(values, kinds)
+
+
+def _sizes_of(chunk: StoredChunk, kinds: bytearray) -> Sizes:
+    """Return the sizes of the entries that ``_batch_of`` returns for a chunk."""
+    key_sizes = [REVISION_KEY_BYTES] * len(kinds)
+    value_sizes = list(map(sub, chunk.value_ends, (0, *chunk.value_ends)))
+    for position in _tombstones_in(kinds):
+        record = chunk.records[position]
+        entry = tombstone_entry(encode_revision(record.mod_revision, record.sub), record.key)
+        key_sizes[position], value_sizes[position] = map(len, entry)
+    return _without_skipped(key_sizes, kinds), _without_skipped(value_sizes, kinds)
+
+
+def _tombstones_in(kinds: bytearray) -> Iterator[int]:
+    position = -1
+    while (position := kinds.find(_TOMBSTONE, position + 1)) >= 0:
+        yield position
+
+
+def _without_skipped(column: list[_Item], kinds: bytearray) -> list[_Item]:
+    return list(compress(column, kinds)) if _SKIPPED in kinds else column  # only that kind is false

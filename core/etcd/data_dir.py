@@ -27,7 +27,7 @@ from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
 from .bbolt import Bucket
-from .schema import CLUSTER_ID, V2_STORE, Entries, StoredMember, encode_revision, no_entries
+from .schema import CLUSTER_ID, V2_STORE, BucketEntries, Entries, StoredMember, encode_revision, no_entries
 from .snapshot import Import
 from .wal import records
 
@@ -64,15 +64,15 @@ def restored_buckets(
     meta = _restored_meta(source_buckets.get(b"meta"), members)
     omitted = (V2_STORE, CLUSTER_ID)
     buckets: dict[bytes, Entries] = {
-        name: bucket.items for name, bucket in source_buckets.items() if not name.startswith(omitted)
+        name: BucketEntries(bucket) for name, bucket in source_buckets.items() if not name.startswith(omitted)
     }
     if bump:
         # After a raise of the revision, the compacted one can be far above that of the last key.
         revision = max(source.last_revision(), source.state().compacted)
         last_skipped = encode_revision(revision + bump, 0)
         meta[b"scheduledCompactRev"] = last_skipped
-        empty_tombstone = (last_skipped + b"t", b"")
-        buckets[b"key"] = partial(_followed_by, buckets.get(b"key", no_entries), empty_tombstone)
+        empty_tombstone = ([last_skipped + b"t"], [b""])
+        buckets[b"key"] = BucketEntries(source_buckets.get(b"key"), empty_tombstone)
     buckets[b"cluster"] = no_entries
     buckets[b"members_removed"] = no_entries
     member_entries = [(b"%x" % member.id, _member_json(member)) for member in members]
@@ -104,11 +104,6 @@ def _conf_state(members: Sequence[MemberView]) -> bytes:
     """Encode etcd's ``raftpb.ConfState``."""
     voters, learners = _voters_and_learners(members)
     return _message({1: voters, 2: learners})
-
-
-def _followed_by(entries: Entries, entry: tuple[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
-    yield from entries()
-    yield entry
 
 
 _KEPT_META: Final = frozenset({b"finishedCompactRev", b"scheduledCompactRev"})

@@ -34,7 +34,7 @@ from ..data_format import (
 from ..versions import read_version_rows, storage_version, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
 from ..wire.proto import rpc_pb2 as rpc
-from .bbolt import DamagedDatabase
+from .bbolt import Batch, Bucket, DamagedDatabase, Sizes, sizes_of
 
 #: All root buckets, in order.
 BUCKETS = (
@@ -59,15 +59,16 @@ MACHINES = b"tercetMachines"
 #: The v2 store (``v2.snapshot``); omitted if empty. etcd's own snapshots never include it.
 V2_STORE = b"tercetV2"
 
-#: Yields one bucket's entries by ascending key. Called twice; both calls must yield the same entries.
+#: Yields one bucket's entries by ascending key. Each call must yield the same entries.
 Entries: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
-#: The keys and the values of consecutive entries, as two sequences of equal length. Both may be empty.
-Batch: TypeAlias = tuple[Sequence[bytes], Sequence[bytes]]
-
 _REVISION_KEY = Layout(">qcq")
+#: The size of the key of a put. That of a tombstone has one more byte.
+REVISION_KEY_BYTES = _REVISION_KEY.size
 _NUMBER = Layout(">Q")
 _SIGNED = Layout(">q")
+_SEPARATOR = ord("_")  # in a revision key
+_parse_record = kv_pb2.KeyValue.FromString
 
 
 class BatchedEntries(ABC):
@@ -77,9 +78,26 @@ class BatchedEntries(ABC):
     def batches(self) -> Iterator[Batch]:
         """Yield the entries in order. Producing one batch must take a bounded amount of work."""
 
+    def sizes(self) -> Iterator[Sizes]:
+        """Like ``batches``, but yield only the sizes of the entries."""
+        return map(sizes_of, self.batches())
+
     def __call__(self) -> Iterator[tuple[bytes, bytes]]:
         for keys, values in self.batches():
             yield from zip(keys, values, strict=True)
+
+
+class BucketEntries(BatchedEntries):
+    """The entries of a bucket in a file, or of none, followed by the ``appended`` ones."""
+
+    def __init__(self, bucket: Bucket | None, appended: Batch = ((), ())) -> None:
+        self._bucket = bucket
+        self._appended = appended
+
+    def batches(self) -> Iterator[Batch]:
+        if self._bucket is not None:
+            yield from self._bucket.batches()
+        yield self._appended
 
 
 class Versions(NamedTuple):
@@ -158,26 +176,20 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
     Raises:
         DamagedDatabase: the entry is invalid.
     """
-    suffix = name[_REVISION_KEY.size :]
-    has_revision = len(name) >= _REVISION_KEY.size and name[8:9] == b"_"
-    if not has_revision or suffix not in (b"", b"t"):
+    is_tombstone = len(name) != REVISION_KEY_BYTES
+    if (is_tombstone and name[REVISION_KEY_BYTES:] != b"t") or name[8] != _SEPARATOR:
         raise DamagedDatabase(f"{name[:32].hex()} is not a valid revision key")
     revision, _, sub = _REVISION_KEY.unpack_from(name)
     try:
-        content = kv_pb2.KeyValue.FromString(value)
+        content = _parse_record(value)
     except DecodeError as error:
         raise DamagedDatabase(f"the record {revision}_{sub} cannot be decoded") from error
-    is_tombstone = suffix == b"t"
-    has_key_and_position = bool(content.key) and revision >= 1 and sub >= 0
-    if not has_key_and_position or not (is_tombstone or _is_put_at(content, revision)):
+    has_valid_numbers = is_tombstone or (
+        1 <= content.create_revision <= revision == content.mod_revision and content.version >= 1
+    )
+    if not (has_valid_numbers and content.key and revision >= 1 and sub >= 0):
         raise DamagedDatabase(f"the record {revision}_{sub} is inconsistent")
     return revision, sub, is_tombstone, content
-
-
-def _is_put_at(content: kv_pb2.KeyValue, revision: int) -> bool:
-    """Return whether a put at ``revision`` can have written the revisions and the version in ``content``."""
-    was_created = 1 <= content.create_revision <= revision
-    return content.mod_revision == revision and was_created and content.version >= 1
 
 
 # ---- everything else

@@ -1,8 +1,9 @@
 """etcd's snapshot file: the bbolt database followed by its SHA-256.
 
-``Export`` streams such a file in two passes over the buckets, so the source must be an immutable view. Both
-passes are generators, which lets the caller control how much work is done at a time. ``Import`` reads a file
-written by Tercet or by etcd.
+``Export`` streams such a file. Its head depends on the layout, so it first measures the entries, and the
+source must be an immutable view. ``database_writes`` fills a local file in one pass instead. All are
+generators, which lets the caller control how much work is done at a time. ``Import`` reads a file written by
+Tercet or by etcd.
 """
 
 from __future__ import annotations
@@ -11,16 +12,17 @@ import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from operator import add
 from typing import Final, NamedTuple
 
 import google_crc32c
 
 from ..apply_version import check_supported
 from ..mvcc.incremental import PAGE_BYTES, Steps
-from ..mvcc.record import Record, make_record, make_tombstone
+from ..mvcc.record import Record, make_tombstone
 from ..v2.snapshot import restored_store
 from ..v2.store import V2Store
-from .bbolt import Database, DatabaseWriter, Read
+from .bbolt import HEAD_BYTES, Batch, DamagedDatabase, Database, DatabaseWriter, Read, encode_head
 from .bbolt.format import Meta
 from .bbolt.reader import Bucket
 from .schema import (
@@ -29,7 +31,6 @@ from .schema import (
     MACHINES,
     V2_STORE,
     VERSIONS,
-    Batch,
     BatchedEntries,
     Entries,
     EtcdState,
@@ -37,6 +38,7 @@ from .schema import (
     decode_state,
     read_versions,
 )
+from .snapshot_revision import snapshot_revision
 
 #: Length of the hash that follows the database.
 HASH_BYTES: Final = 32
@@ -59,9 +61,13 @@ class Export:
         self._plan: Meta | None = None
 
     def measure(self) -> Steps[None]:
-        """Run the first pass, a bounded number of entries per step. The caller must exhaust the generator."""
-        writer = DatabaseWriter(None)
-        yield from self._add_entries(writer)
+        """Compute the layout, a bounded number of entries per step. The caller must exhaust the generator."""
+        writer = DatabaseWriter(only_counts=True)
+        for name, entries in self._buckets:
+            bucket = writer.bucket(name)
+            for sizes in _batched(entries).sizes():
+                bucket.add_sizes(*sizes)
+                yield
         self._plan = writer.finish()
 
     @property
@@ -71,40 +77,60 @@ class Export:
         return self._plan.page_count * self._plan.page_bytes
 
     def chunks(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Run the second pass: yield the database in chunks of up to ``chunk_bytes``, then the hash.
+        """Yield the database in chunks of up to ``chunk_bytes``, then the hash.
 
         Raises:
-            DamagedDatabase: the entries differ from those of the first pass.
+            DamagedDatabase: the entries differ from the measured ones.
         """
         return chain.from_iterable(self.chunks_in_steps(chunk_bytes))
 
     def chunks_in_steps(self, chunk_bytes: int) -> Iterator[list[bytes]]:
         """Like ``chunks``, but yield the chunks of each bounded step. A step may complete none."""
         assert self._plan is not None, "measure first"
-        writer = DatabaseWriter(self._plan)
-        digest = hashlib.sha256()
-        unsent = b""
-        for _ in self._add_entries(writer):
+        writer = DatabaseWriter()
+        unsent = encode_head(self._plan)
+        digest = hashlib.sha256(unsent)
+        for _ in _add_entries(writer, self._buckets):
             data = writer.take()
             digest.update(data)
             unsent += data
             whole_chunks_end = len(unsent) - len(unsent) % chunk_bytes
             yield _split_into_chunks(unsent, whole_chunks_end, chunk_bytes)
             unsent = unsent[whole_chunks_end:]
-        writer.finish()
+        meta = writer.finish()
+        if meta != self._plan:
+            raise DamagedDatabase(f"planned {self._plan.page_count} pages, but wrote {meta.page_count}")
         data = writer.take()
         digest.update(data)
         unsent += data
         yield _split_into_chunks(unsent, len(unsent), chunk_bytes)
         yield [digest.digest()]
 
-    def _add_entries(self, writer: DatabaseWriter) -> Steps[None]:
-        """Add all entries to the writer, one batch per step."""
-        for name, entries in self._buckets:
-            bucket = writer.bucket(name)
-            for keys, values in _batches(entries):
-                bucket.add_all(keys, values)
-                yield
+
+def database_writes(buckets: Sequence[tuple[bytes, Entries]], size: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the offsets and the data of a database without a hash, in pieces of about ``size`` bytes.
+
+    The head is the last piece. The file is not a valid database without it.
+    """
+    writer = DatabaseWriter()
+    offset = HEAD_BYTES
+    for _ in _add_entries(writer, buckets):
+        if writer.pending_bytes >= size:
+            data = writer.take()
+            yield offset, data
+            offset += len(data)
+    meta = writer.finish()
+    yield offset, writer.take()
+    yield 0, encode_head(meta)
+
+
+def _add_entries(writer: DatabaseWriter, buckets: Sequence[tuple[bytes, Entries]]) -> Steps[None]:
+    """Add all entries to the writer, one batch per step."""
+    for name, entries in buckets:
+        bucket = writer.bucket(name)
+        for keys, values in _batched(entries).batches():
+            bucket.add_all(keys, values)
+            yield
 
 
 def _split_into_chunks(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
@@ -112,25 +138,32 @@ def _split_into_chunks(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
     return [data[begin : begin + chunk_bytes] for begin in range(0, end, chunk_bytes)]
 
 
-def _batches(entries: Entries) -> Iterator[Batch]:
-    """Yield the entries in batches of bounded length and size."""
-    if isinstance(entries, BatchedEntries):
-        yield from entries.batches()
-        return
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    size = 0
-    for key, value in entries():
-        keys.append(key)
-        values.append(value)
-        size += len(key) + len(value)
-        if len(keys) >= _ENTRIES_PER_STEP or size >= PAGE_BYTES:
+def _batched(entries: Entries) -> BatchedEntries:
+    return entries if isinstance(entries, BatchedEntries) else _SingleEntries(entries)
+
+
+class _SingleEntries(BatchedEntries):
+    """Collects entries that arrive one at a time into batches of bounded length and size."""
+
+    def __init__(self, entries: Entries) -> None:
+        self._entries = entries
+
+    def batches(self) -> Iterator[Batch]:
+        """Yield a batch whenever it has reached a limit, and then the rest."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        size = 0
+        for key, value in self._entries():
+            keys.append(key)
+            values.append(value)
+            size += len(key) + len(value)
+            if len(keys) >= _ENTRIES_PER_STEP or size >= PAGE_BYTES:
+                yield keys, values
+                keys = []
+                values = []
+                size = 0
+        if keys:
             yield keys, values
-            keys = []
-            values = []
-            size = 0
-    if keys:
-        yield keys, values
 
 
 class Import:
@@ -150,15 +183,17 @@ class Import:
         self._buckets = dict(self._database.buckets())
         self.versions = read_versions(self._buckets)
         check_supported(self.versions.apply, "the snapshot")
+        self._state: EtcdState | None = None
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
         """Yield all raw buckets with their names."""
         yield from self._buckets.items()
 
     def state(self) -> EtcdState:
-        """Return the state, except for the keys."""
-        buckets = self._buckets.items()
-        return decode_state({name: bucket.items() for name, bucket in buckets if name != b"key"})
+        """Return the state, except for the keys. Only the first call reads it."""
+        if self._state is None:
+            self._state = decode_state({name: bucket.items() for name, bucket in self._buckets.items()})
+        return self._state
 
     def cluster_id(self) -> int:
         """Return the recorded cluster ID, or 0 if there is none."""
@@ -179,8 +214,7 @@ class Import:
     def last_revision(self) -> int:
         """Return the latest revision; 1 if there are no keys."""
         bucket = self._buckets.get(b"key")
-        names = (name for name, _ in bucket.items()) if bucket is not None else ()
-        last = max(names, default=b"")
+        last = b"" if bucket is None else bucket.last_key()
         return int.from_bytes(last[:8], "big") or 1
 
     def records(self) -> Iterator[Record]:
@@ -195,10 +229,12 @@ class Import:
             if deleted:
                 yield make_tombstone(content.key, revision, sub)
             else:
-                yield make_record(
-                    content.key, content.create_revision, revision, sub, content.version, content.value,
-                    content.lease,
-                )  # fmt: skip
+                # A member must store the same bytes as for its own put, whichever program wrote the entry.
+                content.DiscardUnknownFields()
+                data = content.SerializeToString()
+                yield Record(
+                    content.key, content.create_revision, revision, sub, content.version, content.lease, data
+                )
 
 
 class SnapshotStatus(NamedTuple):
@@ -220,15 +256,16 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
     is_live_by_key: dict[bytes, bool] = {}
     for name, bucket in database.buckets():
         checksum = google_crc32c.extend(checksum, name)
-        for key, value in bucket.items():
-            checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
-            if name == b"key":
-                revision = int.from_bytes(key[:8], "big", signed=True)
-                if value:  # only the entry of a revision bump is empty
-                    _, _, deleted, content = decode_record(key, value)
-                    is_live_by_key[content.key] = not deleted
-            elif (name, key) == (b"meta", b"storageVersion"):
-                storage_version = value
+        for keys, values in bucket.batches():
+            checksum = google_crc32c.extend(checksum, b"".join(map(add, keys, values)))
+            if name == b"key" and keys:
+                revision = int.from_bytes(keys[-1][:8], "big", signed=True)
+                for key, value in zip(keys, values, strict=True):
+                    if value:  # only the entry of a revision bump is empty
+                        _, _, deleted, content = decode_record(key, value)
+                        is_live_by_key[content.key] = not deleted
+            elif name == b"meta" and b"storageVersion" in keys:
+                storage_version = values[keys.index(b"storageVersion")]
     # After a restore has raised the revision, no record has it.
     if (store_revision := snapshot_revision(read, size)) > 1:
         revision = store_revision
@@ -239,19 +276,6 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
         total_size=database.size,
         version=storage_version.decode(errors="replace"),
     )
-
-
-def snapshot_revision(read: Read, size: int) -> int:
-    """Return the revision of the store in a file, without a scan. Raises ``DamagedDatabase``."""
-    database = Database(read, size)
-    keys = database.bucket(b"key")
-    revision_keys = [b"" if keys is None else keys.last_key()]
-    # A compaction may have removed the newest record, if that was a deletion.
-    meta = database.bucket(b"meta")
-    if meta is not None:
-        revision_keys += [value for name, value in meta.items() if name.endswith(b"CompactRev")]
-    revisions = [int.from_bytes(key[:8], "big") for key in revision_keys]  # 0 for an empty key
-    return max(1, *revisions)  # an empty store has revision 1
 
 
 class DatabaseHash:
@@ -270,7 +294,7 @@ class DatabaseHash:
         checksum = 0
         for name, entries in self._buckets:
             checksum = google_crc32c.extend(checksum, name)
-            for keys, values in _batches(entries):
+            for keys, values in _batched(entries).batches():
                 for key, value in zip(keys, values, strict=True):
                     is_excluded = name == b"meta" and key in _UNHASHED_META_KEYS
                     if not is_excluded:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from struct import Struct as Layout
 from struct import error as LayoutError
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 import google_crc32c
 import msgspec
@@ -246,17 +246,32 @@ def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], value
     raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
 
 
+def _table_of(row: bytes | memoryview) -> tuple[Sequence[int], Sequence[int], Sequence[int]]:
+    """Return the table of a row in ``key`` as columns: mod_revision, sub and the end offset of the value."""
+    (count,) = _COUNT.unpack_from(row)
+    table = row[_COUNT.size : _COUNT.size + count * _ROW.size]
+    revisions, subs, _, ends = zip(*_ROW.iter_unpack(table), strict=True)
+    return revisions, subs, ends
+
+
 def values_in(row: bytes | memoryview) -> Values:
     """Return all records of a row in ``key``."""
-    (count,) = _COUNT.unpack_from(row)
-    values_start = _COUNT.size + count * _ROW.size
-    revisions, subs, _, ends = zip(*_ROW.iter_unpack(row[_COUNT.size : values_start]), strict=True)
-    body = bytes(row[values_start:])
+    revisions, subs, ends = _table_of(row)
+    body = bytes(row[_COUNT.size + len(ends) * _ROW.size :])
     return revisions, subs, [body[begin:end] for begin, end in pairwise((0, *ends))]
 
 
-def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordPosition]]]:
-    """Yield every chunk, oldest first: its records, their values, and the positions of the compacted ones.
+class StoredChunk(NamedTuple):
+    """A chunk whose two rows agree."""
+
+    records: Chunk  # without their values
+    row: bytes  # the one in ``key``, for ``values_in``
+    value_ends: Sequence[int]  # the total size of the encoded values, up to and including each one
+    gone: frozenset[RecordPosition]  # the positions of the compacted records
+
+
+def stored_chunks(rows: Rows) -> Iterator[StoredChunk]:
+    """Yield every chunk, oldest first.
 
     Raises:
         Corruption: The index row and the value row of a chunk disagree.
@@ -268,13 +283,12 @@ def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordP
         is_table_truncated = _COUNT.size + count * _ROW.size > len(row)
         if not chunk or count != len(chunk) or is_table_truncated:
             raise missing_value(*_KEY.unpack(key))
-        values = values_in(row)
         revisions = [record.mod_revision for record in chunk]
         subs = [record.sub for record in chunk]
-        stored_revisions, stored_subs, _ = values
+        stored_revisions, stored_subs, ends = _table_of(row)
         if revisions != list(stored_revisions) or subs != list(stored_subs):
             raise missing_value(*_KEY.unpack(key))
-        yield chunk, values, decode_gone(rows.get(GONE_BUCKET, key) or b"")
+        yield StoredChunk(chunk, row, ends, decode_gone(rows.get(GONE_BUCKET, key) or b""))
 
 
 def missing_value(mod_revision: int, sub: int) -> Corruption:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterator
+from typing import Final
 
 from tercet.core.etcd.membership import read_membership
 from tercet.core.etcd.restore import RestoreJob
@@ -35,8 +36,9 @@ from tercet.core.wal import Identity
 from ..config.data_directory import DataDirectory
 from ..statemachine.admin.backup_rows import machine_rows_of
 from ..storage.wal import Storage
-from ..world import World
-from .restore import write_backend
+from ..world import Change, World
+
+_ROWS_PER_COMMIT: Final = 2000
 
 
 async def import_etcd(world: World, directory: DataDirectory, *, will_force: bool) -> None:
@@ -121,6 +123,28 @@ async def _migrate(world: World, directory: DataDirectory, log: EtcdLog, source:
         "info", "migrated an etcd data directory; its WAL was moved", path=directory.imported_wal,
         applied_index=index, entries=len(entries),
     )  # fmt: skip
+
+
+async def write_backend(world: World, path: str, restored: RestoreJob) -> None:
+    """Write the restored rows to a backend. It becomes valid with the last row."""
+    backend = world.disk.open_backend(path)
+    try:
+        for batch in _batches(restored.changes()):
+            await backend.commit(batch)
+    finally:
+        backend.close()
+
+
+def _batches(changes: Iterator[Change]) -> Iterator[list[Change]]:
+    """Split the changes into batches. Any split is safe because only the last row validates the rest."""
+    batch: list[Change] = []
+    for change in changes:
+        batch.append(change)
+        if len(batch) >= _ROWS_PER_COMMIT:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
 
 
 def _migrated_v2_store(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,18 +17,18 @@ import trio
 
 from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Rejected
+from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.data_dir import LOG_NAME, log_file, restored_buckets, store_file, store_name
-from tercet.core.etcd.restore import RestoreJob
-from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
+from tercet.core.etcd.schema import Entries
+from tercet.core.etcd.snapshot import HASH_BYTES, Import, database_writes, has_hash
 from tercet.core.lifecycle import has_address
 from tercet.core.members import MemberView
 
 from ..config.member_config import MemberConfig, cluster_id, member_id
-from ..world import Change, DiskFile, World
+from ..world import DiskFile, World
 from .url_compare import same_urls
 
 _READ_BYTES: Final = 1 << 20
-_ROWS_PER_COMMIT: Final = 2000
 
 
 class RestoreError(Rejected):
@@ -199,49 +199,24 @@ async def _write_data_dir(
     disk.make_dirs(config.paths.wal)
     v2_store = source.v2_store()
     buckets = restored_buckets(source, members, bump_revision)
-    await _write_database(world, directory.etcd_database, Export(buckets))
+    await _write_database(world, directory.etcd_database, buckets)
     disk.write_atomic(posixpath.join(snap_dir, store_name(len(members))), store_file(members, v2_store))
     disk.write_atomic(posixpath.join(config.paths.wal, LOG_NAME), log_file(member, cluster, members))
     directory.update_identity(is_restoring=False)
 
 
-async def _write_database(world: World, path: str, export: Export) -> None:
-    """Write etcd's database file, with a sync after each chunk. An ``OSError`` removes it again."""
-    for _ in export.measure():
-        await trio.lowlevel.checkpoint()
+async def _write_database(world: World, path: str, buckets: Sequence[tuple[bytes, Entries]]) -> None:
+    """Write etcd's database file. An ``OSError`` or a damaged source removes it again.
+
+    Each piece is synced, so the head, which makes the file valid, reaches the disk last.
+    """
     file = world.disk.open(path, create=True)
     try:
-        offset = 0
-        database_bytes = export.size
-        for chunk in export.chunks(_READ_BYTES):
-            if offset < database_bytes:  # omit the snapshot's trailing hash
-                file.write_at(offset, chunk)
-                offset += len(chunk)
-                await file.sync()
-    except OSError:
+        for offset, data in database_writes(buckets, _READ_BYTES):
+            file.write_at(offset, data)
+            await file.sync()
+    except (OSError, DamagedDatabase):
         world.disk.remove(path)  # on a full disk, give the space back
         raise
     finally:
         file.close()
-
-
-async def write_backend(world: World, path: str, restored: RestoreJob) -> None:
-    """Write the restored rows to a backend. It becomes valid with the last row."""
-    backend = world.disk.open_backend(path)
-    try:
-        for batch in _batches(restored.changes()):
-            await backend.commit(batch)
-    finally:
-        backend.close()
-
-
-def _batches(changes: Iterator[Change]) -> Iterator[list[Change]]:
-    """Split the changes into batches. Any split is safe because only the last row validates the rest."""
-    batch: list[Change] = []
-    for change in changes:
-        batch.append(change)
-        if len(batch) >= _ROWS_PER_COMMIT:
-            yield batch
-            batch = []
-    if batch:
-        yield batch

@@ -4,8 +4,11 @@ Supports only what snapshots need: no transactions and no free list. ``format`` 
 traverses a file of any size in little memory, and ``writer`` builds a file from sorted entries.
 """
 
-from .format import PAGE_BYTES, DamagedDatabase
+from .format import PAGE_BYTES, Batch, DamagedDatabase, Sizes
 from .reader import Bucket, Database, Read
-from .writer import BucketWriter, DatabaseWriter
+from .writer import HEAD_BYTES, BucketWriter, DatabaseWriter, encode_head, sizes_of
 
-__all__ = ["PAGE_BYTES", "Bucket", "BucketWriter", "DamagedDatabase", "Database", "DatabaseWriter", "Read"]
+__all__ = [
+    "HEAD_BYTES", "PAGE_BYTES", "Batch", "Bucket", "BucketWriter", "DamagedDatabase", "Database",
+    "DatabaseWriter", "Read", "Sizes", "encode_head", "sizes_of",
+]  # fmt: skip

@@ -15,10 +15,9 @@ page and a sequence number. Root page 0 means that a whole leaf page, with heade
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from struct import Struct as Layout
-from typing import Final
-
-import msgspec
+from typing import Final, NamedTuple, TypeAlias
 
 from ...errors import Corruption
 
@@ -36,6 +35,11 @@ META: Final = 4
 BUCKET_FLAG: Final = 1  # of a leaf element
 INLINE_BYTES_MAX: Final = PAGE_BYTES // 4  # a larger bucket gets separate pages
 
+#: The keys and the values of consecutive entries, as two sequences of equal length. Both may be empty.
+Batch: TypeAlias = tuple[Sequence[bytes], Sequence[bytes]]
+#: The sizes in bytes of the keys and of the values of a ``Batch``.
+Sizes: TypeAlias = tuple[Sequence[int], Sequence[int]]
+
 _MAGIC = 0xED0CDAED
 _VERSION = 2
 _PAGE_BYTES_MIN = 512
@@ -50,7 +54,7 @@ class DamagedDatabase(Corruption):
     """The bbolt file is corrupt or incomplete."""
 
 
-class Meta(msgspec.Struct, frozen=True):
+class Meta(NamedTuple):
     """The content of a meta page. Page numbers are offsets in units of ``page_bytes``."""
 
     page_bytes: int

@@ -1,13 +1,15 @@
 """Read a bbolt file of any size in little memory, through a positional read function.
 
-The file is untrusted. Offsets are checked against their page and pages against the file, keys must ascend,
-and trees must be acyclic and of bounded depth. Any corrupt input therefore raises ``DamagedDatabase`` in
-bounded time and memory.
+The file is untrusted. Offsets are checked against their page and pages against the file, elements must not
+overlap, keys must ascend, and trees must be acyclic and of bounded depth. Any corrupt input therefore raises
+``DamagedDatabase`` in bounded time and memory.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, compress, pairwise, starmap
+from operator import lt, not_
 from typing import Protocol
 
 from .format import (
@@ -21,12 +23,14 @@ from .format import (
     META_BYTES,
     PAGE_HEADER,
     PAGE_HEADER_BYTES,
+    Batch,
     DamagedDatabase,
     Meta,
     decode_meta,
 )  # fmt: skip
 
 _DEPTH_MAX = 32  # enough for 2**32 pages with a fan-out of 2
+_BATCH_BYTES = 128 << 10  # a batch ends with the leaf that reaches this size
 _LIKELY_PAGE_SIZES = tuple(1 << power for power in range(9, 17))  # 512 bytes to 64 KiB
 
 
@@ -115,17 +119,42 @@ class Bucket:
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield keys and values in order, without nested buckets. May raise ``DamagedDatabase``."""
-        return ((key, value) for key, value, is_bucket in self.entries() if not is_bucket)
+        return chain.from_iterable(starmap(zip, self.batches()))
+
+    def batches(self) -> Iterator[Batch]:
+        """Like ``items``, but yield the entries of several leaves at a time."""
+        for elements in self._element_batches():
+            if any(elements.are_buckets):
+                are_entries = list(map(not_, elements.are_buckets))
+                yield list(compress(elements.keys, are_entries)), list(compress(elements.values, are_entries))
+            else:
+                yield elements.keys, elements.values
 
     def entries(self) -> Iterator[tuple[bytes, bytes, bool]]:
         """Yield each element in order, with a flag that says whether it is a bucket."""
-        previous: bytes | None = None
-        for page in self._leaves():
-            for key, value, is_bucket in _leaf_elements(page):
-                if previous is not None and key <= previous:
-                    raise DamagedDatabase(f"the key {key[:32].hex()} is out of order")
-                previous = key
-                yield key, value, is_bucket
+        for elements in self._element_batches():
+            yield from zip(elements.keys, elements.values, map(bool, elements.are_buckets), strict=True)
+
+    def _element_batches(self) -> Iterator[_Elements]:
+        """Yield all elements in batches of bounded size, after checking their order."""
+        leaves = self._leaves()
+        last_key = b""  # bbolt has no empty key
+        while True:
+            elements = _Elements()
+            size = 0
+            for page in leaves:
+                elements.add_leaf(page)
+                size += len(page)
+                if size >= _BATCH_BYTES:
+                    break
+            if not size:
+                return
+            keys = [last_key, *elements.keys]
+            if not all(map(lt, keys, elements.keys)):
+                key = next(key for previous, key in pairwise(keys) if key <= previous)
+                raise DamagedDatabase(f"the key {key[:32].hex()} is out of order")
+            last_key = keys[-1]
+            yield elements
 
     def last_key(self) -> bytes:
         """Return the greatest key, or b"" if there is none. It reads one page for each level of the tree."""
@@ -133,7 +162,9 @@ class Bucket:
         number = self._root_page
         for _ in range(_DEPTH_MAX):
             if _page_type(page) == LEAF:
-                return max((key for key, _, _ in _leaf_elements(page)), default=b"")
+                elements = _Elements()
+                elements.add_leaf(page)
+                return max(elements.keys, default=b"")
             if _page_type(page) != BRANCH:
                 break
             number = _children(page, number)[-1]
@@ -226,17 +257,32 @@ def _children(page: bytes, number: int) -> list[int]:
     return [child for _, _, child in BRANCH_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:end])]
 
 
-def _leaf_elements(page: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
-    """Yield the key and the value of each element of a leaf page, and whether it is a nested bucket."""
-    headers_end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES
-    headers = LEAF_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:headers_end])
-    header_start = PAGE_HEADER_BYTES
-    for flags, key_offset, key_bytes, value_bytes in headers:
-        key_start = header_start + key_offset  # the offset is relative to the element's own header
-        value_start = key_start + key_bytes
-        value_end = value_start + value_bytes
-        if key_start < headers_end or value_end > len(page):
+class _Elements:
+    """The elements of consecutive leaf pages, as columns of equal length."""
+
+    __slots__ = ("are_buckets", "keys", "values")
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.values: list[bytes] = []
+        self.are_buckets: list[int] = []  # not 0 for a nested bucket
+
+    def add_leaf(self, page: bytes) -> None:
+        """Append the elements of a leaf page. Raises ``DamagedDatabase``."""
+        keys = self.keys
+        values = self.values
+        are_buckets = self.are_buckets
+        end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES  # of the headers, then of each value
+        header_start = PAGE_HEADER_BYTES
+        for flags, key_offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[header_start:end]):
+            key_start = header_start + key_offset  # the offset is relative to the element's own header
+            if key_start < end:
+                raise DamagedDatabase("an element overlaps the data before it")
+            value_start = key_start + key_bytes
+            end = value_start + value_bytes
+            keys.append(page[key_start:value_start])
+            values.append(page[value_start:end])
+            are_buckets.append(flags & BUCKET_FLAG)
+            header_start += ELEMENT_BYTES
+        if end > len(page):
             raise DamagedDatabase("an element lies outside of its page")
-        is_bucket = bool(flags & BUCKET_FLAG)
-        yield page[key_start:value_start], page[value_start:value_end], is_bucket
-        header_start += ELEMENT_BYTES

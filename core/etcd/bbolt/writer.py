@@ -1,8 +1,8 @@
 """Stream a bbolt file from sorted entries, page by page.
 
-The meta pages at the start hold the root page and the file size, so the writer needs two passes over the same
-entries. The first (``DatabaseWriter(None)``) only computes sizes. The second (``DatabaseWriter(plan)``) emits
-pages as they fill, and ``finish`` checks that the sizes agree. Memory use is one page per tree level.
+The writer emits pages as they fill, so its memory use is one page per tree level. It omits the head of the
+file, whose meta pages hold the root page and the file size and are known only at the end (``encode_head``).
+A caller that must send the head first computes it beforehand, from the sizes of the entries alone.
 
 The buckets come first, then the root page that lists them. Leaves are packed full, and a value that does not
 fit gets overflow pages. A small bucket is inlined in the root page, as in bbolt.
@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, repeat
 from operator import add, lt
+from typing import Final
 
 from .format import (
     BRANCH,
@@ -27,35 +28,46 @@ from .format import (
     PAGE_BYTES,
     PAGE_HEADER,
     PAGE_HEADER_BYTES,
-    DamagedDatabase,
+    Batch,
     Meta,
+    Sizes,
     encode_meta,
 )  # fmt: skip
 
 _FIRST_PAGE = 4  # in a new etcd file, pages 2 and 3 are already free
+_BODY_BYTES = PAGE_BYTES - PAGE_HEADER_BYTES
 _TRANSACTION = 2  # transaction ID of meta page 0; page 1 has the previous one
+#: The size of the head. The writer's first page has this offset.
+HEAD_BYTES: Final = _FIRST_PAGE * PAGE_BYTES
+
+
+def encode_head(meta: Meta) -> bytes:
+    """Return the start of the file for the result of ``DatabaseWriter.finish``: the meta and free pages."""
+    older_meta = meta._replace(transaction=meta.transaction - 1)
+    return (encode_meta(0, meta) + encode_meta(1, older_meta)).ljust(HEAD_BYTES, b"\0")
+
+
+def sizes_of(batch: Batch) -> Sizes:
+    """Return the sizes of a batch's keys and values."""
+    keys, values = batch
+    return list(map(len, keys)), list(map(len, values))
 
 
 class DatabaseWriter:
-    """Writes one file.
+    """Writes the pages of one file that follow its head.
 
     Args:
-        plan: the result of ``finish`` in the first pass; None for the first pass, which emits no bytes.
+        only_counts: Emit no bytes. Its buckets then also accept ``BucketWriter.add_sizes``.
     """
 
-    def __init__(self, plan: Meta | None) -> None:
-        """Start the file. The second pass begins with the two meta pages and the free pages."""
-        self.plan = plan
+    def __init__(self, *, only_counts: bool = False) -> None:
+        self.only_counts = only_counts
         self._pending_pages: list[bytes] = []
         self._pending_bytes = 0
-        self.next_page = _FIRST_PAGE
+        self._next_page = _FIRST_PAGE
         self._last_name: bytes | None = None
         self._open_bucket: BucketWriter | None = None
-        if plan is not None:
-            older_meta = Meta(plan.page_bytes, plan.root, plan.page_count, plan.transaction - 1)
-            self._emit(encode_meta(0, plan) + encode_meta(1, older_meta))
-            self._emit(bytes((_FIRST_PAGE - 2) * PAGE_BYTES))
-        self._root_bucket = BucketWriter(self)
+        self._root_bucket = BucketWriter(self, BUCKET_FLAG)
 
     def bucket(self, name: bytes) -> BucketWriter:
         """Close the current bucket and start the next one. Names must ascend."""
@@ -79,16 +91,9 @@ class DatabaseWriter:
         return data
 
     def finish(self) -> Meta:
-        """Write the root and return the plan for the second pass, whose ``page_count`` gives the file size.
-
-        Raises:
-            DamagedDatabase: the second pass received different entries than the first.
-        """
+        """Write the root, and return the content of the meta pages."""
         self._close_bucket()
-        meta = Meta(PAGE_BYTES, self._root_bucket.close(), self.next_page, _TRANSACTION)
-        if self.plan is not None and self.plan != meta:
-            raise DamagedDatabase(f"planned {self.plan.page_count} pages, but wrote {meta.page_count}")
-        return meta
+        return Meta(PAGE_BYTES, self._root_bucket.close(), self._next_page, _TRANSACTION)
 
     def _close_bucket(self) -> None:
         """Finish the open bucket, if there is one, and list it in the root bucket."""
@@ -99,119 +104,122 @@ class DatabaseWriter:
         if value is None:  # the bucket is too large to be inlined
             root_page = self._open_bucket.close()
             value = BUCKET_HEADER.pack(root_page, 0)  # its sequence number is 0
-        self._root_bucket.add(self._last_name, value, flags=BUCKET_FLAG)
+        self._root_bucket.add_all([self._last_name], [value])
         self._open_bucket = None
 
-    def append_page(self, kind: int, elements: list[tuple[bytes, bytes]], size: int, flags: int) -> int:
+    def append_page(self, kind: int, count: int, size: int, body: Sequence[bytes]) -> int:
         """Append a page to the file and return its number.
 
         Args:
-            elements: keys and children (8 bytes, little-endian) for a branch; keys and values for a leaf.
+            count: the number of its elements.
             size: the page size in bytes, including header and elements.
-            flags: the flags of every element of a leaf.
+            body: the parts that follow its header; ignored with ``only_counts``.
         """
-        number = self.next_page
+        number = self._next_page
         page_count = (size + PAGE_BYTES - 1) // PAGE_BYTES
-        self.next_page += page_count
-        if self.plan is not None:  # the first pass only counts the pages
-            header = PAGE_HEADER.pack(number, kind, len(elements), page_count - 1)
-            parts = _leaf_parts(elements, flags) if kind == LEAF else _branch_parts(elements)
-            self._emit(b"".join((header, *parts)).ljust(page_count * PAGE_BYTES, b"\0"))
+        self._next_page += page_count
+        if not self.only_counts:
+            header = PAGE_HEADER.pack(number, kind, count, page_count - 1)
+            self._pending_pages.append(b"".join((header, *body, bytes(-size % PAGE_BYTES))))
+            self._pending_bytes += page_count * PAGE_BYTES
         return number
-
-    def _emit(self, data: bytes) -> None:
-        self._pending_pages.append(data)
-        self._pending_bytes += len(data)
 
 
 class BucketWriter:
-    """Writes one bucket in ascending key order."""
+    """Writes one bucket in ascending key order. Each of its elements gets the ``flags``."""
 
-    __slots__ = ("_database", "_flags", "_last_key", "_leaf_bytes", "_leaf_elements", "_levels")
+    __slots__ = ("_data", "_database", "_flags", "_key_sizes", "_last_key", "_levels", "_value_sizes")
 
-    def __init__(self, database: DatabaseWriter) -> None:
+    def __init__(self, database: DatabaseWriter, flags: int = 0) -> None:
         self._database = database
-        self._leaf_elements: list[tuple[bytes, bytes]] = []
-        self._leaf_bytes = PAGE_HEADER_BYTES
-        self._flags = 0
-        self._last_key: bytes | None = None
+        self._flags = flags
+        self._last_key = b""
+        # The elements that are in no page yet. Between calls, they form one incomplete leaf.
+        self._key_sizes: list[int] = []
+        self._value_sizes: list[int] = []
+        self._data: list[bytes] = []  # alternately a key and its value; empty with ``only_counts``
         self._levels: list[_Level] = []  # branch levels, lowest first
 
-    def add(self, key: bytes, value: bytes, flags: int = 0) -> None:
-        """Add an entry. Raises ``ValueError`` if the key is empty or not greater than the previous one."""
-        if not key or (self._last_key is not None and key <= self._last_key):
-            raise ValueError(f"keys must ascend, {key!r} came after {self._last_key!r}")
-        self._last_key = key
-        size = ELEMENT_BYTES + len(key) + len(value)
-        # A leaf takes two elements even if they overflow it.
-        if self._leaf_bytes + size > PAGE_BYTES and len(self._leaf_elements) > 1:
-            self._flush_leaf()
-        self._flags = flags
-        self._leaf_bytes += size
-        self._leaf_elements.append((key, value))
-
     def add_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Like ``add`` for each key and value, but fill a leaf at a time."""
+        """Add entries. Raises ``ValueError`` if a key is empty or not greater than the previous one."""
         if not keys:
             return
-        # ``map`` keeps the loops over single keys out of the interpreter.
-        predecessors = (self._last_key or b"", *keys)
-        if not all(map(lt, predecessors, keys)):
+        # ``map`` and slices keep the loops over single keys out of the interpreter.
+        if not all(map(lt, (self._last_key, *keys), keys)):
             raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
         self._last_key = keys[-1]
-        elements = list(zip(keys, values, strict=True))
-        data_sizes = map(add, map(len, keys), map(len, values))
-        element_sizes = map(add, data_sizes, repeat(ELEMENT_BYTES))
-        bytes_before = list(accumulate(element_sizes, initial=0))  # by position in ``elements``
+        if not self._database.only_counts:
+            data = [b""] * (2 * len(keys))
+            data[::2] = keys
+            data[1::2] = values
+            self._data += data
+        self.add_sizes(*sizes_of((keys, values)))
+
+    def add_sizes(self, key_sizes: Sequence[int], value_sizes: Sequence[int]) -> None:
+        """Like ``add_all`` for entries of these sizes in bytes, if the database only counts its pages."""
+        self._key_sizes += key_sizes
+        self._value_sizes += value_sizes
+        data_sizes = map(add, self._key_sizes, self._value_sizes)
+        bytes_before = list(accumulate(map(add, data_sizes, repeat(ELEMENT_BYTES)), initial=0))  # by element
         begin = 0
-        while begin < len(elements):
-            end = self._end_of_leaf(bytes_before, begin)
-            self._leaf_elements += elements[begin:end]
-            self._leaf_bytes += bytes_before[end] - bytes_before[begin]
-            if end < len(elements):  # the last leaf stays open for the next call
-                self._flush_leaf()
+        while True:
+            end_that_fits = bisect_right(bytes_before, bytes_before[begin] + _BODY_BYTES, begin) - 1
+            end = max(end_that_fits, begin + 2)  # a leaf takes two elements even if they overflow it
+            if end >= len(self._key_sizes):  # the last leaf stays open for the next call
+                break
+            self._flush_leaf(begin, end, bytes_before[end] - bytes_before[begin])
             begin = end
-
-    def _end_of_leaf(self, bytes_before: list[int], begin: int) -> int:
-        """Return the position after the last new element that the current leaf takes, starting at ``begin``.
-
-        Args:
-            bytes_before: the total size of the new elements before each position, and then of all of them.
-        """
-        free_bytes = PAGE_BYTES - self._leaf_bytes
-        end_that_fits = bisect_right(bytes_before, bytes_before[begin] + free_bytes, begin + 1) - 1
-        # A leaf takes two elements even if they overflow it.
-        end_of_two = begin + 2 - len(self._leaf_elements)
-        element_count = len(bytes_before) - 1
-        return min(max(end_that_fits, end_of_two), element_count)
+        del self._key_sizes[:begin], self._value_sizes[:begin], self._data[: 2 * begin]
 
     def inline(self) -> bytes | None:
         """Return the inline encoding of the bucket, or None if it is too large."""
-        if self._levels or self._leaf_bytes > INLINE_BYTES_MAX:
+        count = len(self._key_sizes)
+        body_bytes = self._open_leaf_bytes()
+        if self._levels or PAGE_HEADER_BYTES + body_bytes > INLINE_BYTES_MAX:
             return None
-        head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, len(self._leaf_elements), 0)
-        return b"".join((head, *_leaf_parts(self._leaf_elements, 0)))
+        head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, count, 0)
+        return head + (
+            bytes(body_bytes) if self._database.only_counts else b"".join(self._leaf_body(0, count))
+        )
 
     def close(self) -> int:
         """Write the remaining pages and return the root page number."""
         if not self._levels:
-            return self._database.append_page(LEAF, self._leaf_elements, self._leaf_bytes, self._flags)
-        self._flush_leaf()
+            return self._append_leaf(0, len(self._key_sizes), self._open_leaf_bytes())
+        self._flush_leaf(0, len(self._key_sizes), self._open_leaf_bytes())
         # Write the incomplete branches from the bottom up. Writing the top one appends a level to the list.
         for height, level in enumerate(self._levels):
             is_top = height == len(self._levels) - 1
             if is_top and len(level.elements) == 1:  # its only child is the root
-                return level.last_child
+                return level.elements[0][1]
             self._flush_level(height)
         raise AssertionError("unreachable: every tree has a root")
 
-    def _flush_leaf(self) -> None:
-        """Write the current leaf, and add it to its parent."""
-        number = self._database.append_page(LEAF, self._leaf_elements, self._leaf_bytes, self._flags)
-        first_key = self._leaf_elements[0][0]
-        self._leaf_elements = []
-        self._leaf_bytes = PAGE_HEADER_BYTES
-        self._add_child(0, first_key, number)
+    def _open_leaf_bytes(self) -> int:
+        return len(self._key_sizes) * ELEMENT_BYTES + sum(self._key_sizes) + sum(self._value_sizes)
+
+    def _flush_leaf(self, begin: int, end: int, body_bytes: int) -> None:
+        """Write the pending elements from ``begin`` to ``end`` as a leaf, and add it to its parent."""
+        # Only the size of a key affects the layout.
+        first_key = bytes(self._key_sizes[begin]) if self._database.only_counts else self._data[2 * begin]
+        self._add_child(0, first_key, self._append_leaf(begin, end, body_bytes))
+
+    def _append_leaf(self, begin: int, end: int, body_bytes: int) -> int:
+        body = () if self._database.only_counts else self._leaf_body(begin, end)
+        return self._database.append_page(LEAF, end - begin, PAGE_HEADER_BYTES + body_bytes, body)
+
+    def _leaf_body(self, begin: int, end: int) -> list[bytes]:
+        """Return the body of a leaf page in parts: all element headers, then all keys and values."""
+        parts = []
+        pack = LEAF_ELEMENT.pack
+        flags = self._flags
+        offset = (end - begin) * ELEMENT_BYTES
+        for key_bytes, value_bytes in zip(
+            self._key_sizes[begin:end], self._value_sizes[begin:end], strict=True
+        ):
+            parts.append(pack(flags, offset, key_bytes, value_bytes))
+            offset += key_bytes + value_bytes - ELEMENT_BYTES  # relative to the next element's header
+        return parts + self._data[2 * begin : 2 * end]
 
     def _add_child(self, height: int, key: bytes, number: int) -> None:
         """Add page ``number``, whose first key is ``key``, to the incomplete branch at ``height``."""
@@ -227,7 +235,7 @@ class BucketWriter:
         """Write the incomplete branch at ``height``, and add it to its parent."""
         level = self._levels[height]
         first_key = level.elements[0][0]
-        number = self._database.append_page(BRANCH, level.elements, level.size, 0)
+        number = self._database.append_page(BRANCH, len(level.elements), level.size, level.body())
         level.clear()
         self._add_child(height + 1, first_key, number)
 
@@ -235,42 +243,24 @@ class BucketWriter:
 class _Level:
     """The incomplete branch page of one tree level."""
 
-    __slots__ = ("elements", "last_child", "size")
+    __slots__ = ("elements", "size")
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
-        self.elements: list[tuple[bytes, bytes]] = []
+        self.elements: list[tuple[bytes, int]] = []  # the first key and the number of each child
         self.size = PAGE_HEADER_BYTES
-        self.last_child = 0
 
     def add(self, key: bytes, number: int) -> None:
-        self.elements.append((key, number.to_bytes(8, "little")))
+        self.elements.append((key, number))
         self.size += ELEMENT_BYTES + len(key)
-        self.last_child = number
 
-
-def _leaf_parts(elements: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
-    """Return the body of a leaf page in parts: all element headers, then all keys and values."""
-    heads: list[bytes] = []
-    data: list[bytes] = []
-    offset = len(elements) * ELEMENT_BYTES
-    pack = LEAF_ELEMENT.pack
-    for key, value in elements:
-        key_bytes = len(key)
-        value_bytes = len(value)
-        heads.append(pack(flags, offset, key_bytes, value_bytes))
-        data += (key, value)
-        offset += key_bytes + value_bytes - ELEMENT_BYTES  # relative to the next element's header
-    return heads + data
-
-
-def _branch_parts(elements: list[tuple[bytes, bytes]]) -> list[bytes]:
-    """Return the body of a branch page in parts: all element headers, then all keys."""
-    heads: list[bytes] = []
-    offset = len(elements) * ELEMENT_BYTES
-    for key, child in elements:
-        heads.append(BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(child, "little")))
-        offset += len(key) - ELEMENT_BYTES  # relative to the next element's header
-    return heads + [key for key, _ in elements]
+    def body(self) -> list[bytes]:
+        """Return the body of the page in parts: all element headers, then all keys."""
+        heads: list[bytes] = []
+        offset = len(self.elements) * ELEMENT_BYTES
+        for key, child in self.elements:
+            heads.append(BRANCH_ELEMENT.pack(offset, len(key), child))
+            offset += len(key) - ELEMENT_BYTES  # relative to the next element's header
+        return heads + [key for key, _ in self.elements]

@@ -6,6 +6,7 @@ data directory. The backend is exported to a temporary file in etcd's format.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 from collections.abc import Iterator
@@ -19,7 +20,8 @@ from tercet.core.backend_schema import load_machine
 from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
-from tercet.core.etcd.snapshot import Export
+from tercet.core.etcd.schema import Entries
+from tercet.core.etcd.snapshot import database_writes
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
 from tercet.net.common.user_files import START_BYTES, unreadable_form
 from tercet.net.config.data_directory import PLACEHOLDER
@@ -66,8 +68,12 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
     if is_open(database):
         raise in_use(database)
     with tempfile.NamedTemporaryFile(dir=directory, prefix=".snapshot-") as file:
-        for piece in _export_chunks(database, allow_damaged, directory):
-            file.write(piece)
+        for offset, data in _export_writes(database, allow_damaged, directory):
+            file.seek(offset)
+            file.write(data)
+        file.seek(0)
+        digest = hashlib.file_digest(file, "sha256").digest()
+        file.write(digest)
         file.flush()
         yield file.name
 
@@ -108,11 +114,11 @@ def _has_bytes_at(path: str, offset: int, expected: bytes) -> bool:
         return False
 
 
-def _export_chunks(path: str, allow_damaged: bool, directory: str | None) -> Iterator[bytes]:
-    """Yield the snapshot file of a backend in chunks. Raises ``Failure`` if it is empty or unreadable."""
+def _export_writes(path: str, allow_damaged: bool, directory: str | None) -> Iterator[tuple[int, bytes]]:
+    """Yield the ``database_writes`` of a backend. Raises ``Failure`` if it is empty or unreadable."""
     try:
         with _salvaged(path, directory) if allow_damaged else _verified(path) as backend:
-            yield from _prepare_export(backend, path).chunks(_CHUNK_BYTES)
+            yield from database_writes(_buckets_of(backend, path), _CHUNK_BYTES)
     except Corruption as problem:
         advice = "Restore with --skip-hash-check to salvage the readable data and list the affected keys"
         if allow_damaged:
@@ -178,17 +184,14 @@ def _readable_rows(backend: RealBackend) -> Iterator[Change]:
             write_error(f"Rows may be missing, because {problem}\n")
 
 
-def _prepare_export(backend: RealBackend, path: str) -> Export:
-    """Return an export of the backend's state that is ready to yield chunks. Raises ``Failure`` if empty."""
+def _buckets_of(backend: RealBackend, path: str) -> list[tuple[bytes, Entries]]:
+    """Return the backend's state as etcd's buckets. Raises ``Failure`` if it is empty."""
     loaded = load_machine(backend)
     if loaded.meta is None:
         raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
     store = loaded.machine.store
     keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
-    export = Export(StoredState(backend, loaded.meta, keys, __version__).buckets)
-    for _ in export.measure():  # the first pass, which computes the layout
-        pass
-    return export
+    return StoredState(backend, loaded.meta, keys, __version__).buckets
 
 
 def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:

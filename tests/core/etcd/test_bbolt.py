@@ -8,7 +8,15 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tercet.core.etcd.bbolt import PAGE_BYTES, DamagedDatabase, Database, DatabaseWriter, Read
+from tercet.core.etcd.bbolt import (
+    PAGE_BYTES,
+    DamagedDatabase,
+    Database,
+    DatabaseWriter,
+    Read,
+    encode_head,
+    sizes_of,
+)
 from tercet.core.etcd.bbolt.format import META_BYTES, Meta, decode_meta, encode_meta
 
 Content = Mapping[bytes, Mapping[bytes, bytes]]
@@ -19,15 +27,17 @@ def reading(data: bytes) -> Read:
 
 
 def write(content: Content) -> bytes:
-    plan: Meta | None = None
-    for _ in range(2):
-        writer = DatabaseWriter(plan)
-        for name in sorted(content):
-            bucket = writer.bucket(name)
-            for key in sorted(content[name]):
-                bucket.add(key, content[name][key])
-        plan = writer.finish()
-    return writer.take()
+    """Add the entries one at a time, and check that their sizes alone give the same layout."""
+    writer, counter = DatabaseWriter(), DatabaseWriter(only_counts=True)
+    for name in sorted(content):
+        bucket = writer.bucket(name)
+        keys = sorted(content[name])
+        for key in keys:
+            bucket.add_all([key], [content[name][key]])
+        counter.bucket(name).add_sizes(*sizes_of((keys, [content[name][key] for key in keys])))
+    meta = writer.finish()
+    assert counter.finish() == meta
+    return encode_head(meta) + writer.take()
 
 
 def read(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
@@ -76,32 +86,22 @@ def test_small_database_has_five_pages_like_new_etcd() -> None:
 
 def test_writer_buffers_one_page_per_level() -> None:
     """The writer's buffers stay small regardless of the number of entries."""
-    writer = DatabaseWriter(None)
+    writer = DatabaseWriter(only_counts=True)
     bucket = writer.bucket(b"key")
     for n in range(50_000):
-        bucket.add(n.to_bytes(8, "big"), b"x" * 100)
-    assert len(bucket._leaf_elements) < 60
+        bucket.add_all([n.to_bytes(8, "big")], [b"x" * 100])
+    assert len(bucket._key_sizes) < 60
     assert [len(level.elements) for level in bucket._levels] < [200] * 3
     assert writer.pending_bytes == 0
 
 
-def test_second_pass_must_match_first() -> None:
-    writer = DatabaseWriter(None)
-    writer.bucket(b"key").add(b"a", b"x")
-    plan = writer.finish()
-    second = DatabaseWriter(plan)
-    second.bucket(b"key").add(b"a", b"x" * 5000)
-    with pytest.raises(DamagedDatabase, match="planned 5 pages"):
-        second.finish()
-
-
 def test_entries_and_buckets_must_ascend() -> None:
-    writer = DatabaseWriter(None)
+    writer = DatabaseWriter()
     bucket = writer.bucket(b"key")
-    bucket.add(b"b", b"")
+    bucket.add_all([b"b"], [b""])
     for wrong in (b"a", b"b", b""):
         with pytest.raises(ValueError, match="must ascend"):
-            bucket.add(wrong, b"")
+            bucket.add_all([wrong], [b""])
     with pytest.raises(ValueError, match="must ascend"):
         writer.bucket(b"key")
 
@@ -147,6 +147,40 @@ def test_page_cycle_is_detected() -> None:
         read(bytes(data))
 
 
+def test_nested_bucket_is_not_an_entry() -> None:
+    data = bytearray(write({b"key": {b"a": b"1" * 600, b"b": b"2" * 600, b"c": b"3"}}))
+    data[4 * PAGE_BYTES + 32] = 1  # the flags of the second element
+    assert read(bytes(data)) == {b"key": {b"a": b"1" * 600, b"c": b"3"}}
+
+
+@pytest.mark.parametrize(
+    ("offset", "number", "problem"),
+    [
+        (0, 5, "has the page number 5 in its header"),
+        (8, 2 | 300 << 16, "cannot have 300 elements"),
+        (8, 8, "of type 8 is invalid"),
+        (12, 2, "longer than the database"),
+        (20, 16, "overlaps"),  # the first key starts in the headers
+        (36, 16, "overlaps"),  # the second key starts at the first
+        (44, PAGE_BYTES, "outside of its page"),
+    ],
+)
+def test_invalid_field_of_a_leaf_is_detected(offset: int, number: int, problem: str) -> None:
+    data = bytearray(write({b"key": {b"a": b"1" * 600, b"b": b"2" * 600}}))
+    start = 4 * PAGE_BYTES + offset
+    data[start : start + 4] = number.to_bytes(4, "little")
+    with pytest.raises(DamagedDatabase, match=problem):
+        read(bytes(data))
+
+
+def test_key_out_of_order_is_detected_at_the_start_of_every_leaf() -> None:
+    """Some of the leaves start a batch of the reader."""
+    data = write({b"key": {b"key-%03d" % n: b"v" * 2000 for n in range(150)}})
+    for n in range(1, 150):
+        with pytest.raises(DamagedDatabase, match="out of order"):
+            read(data.replace(b"key-%03dv" % n, b"key-%03dv" % (n - 1)))
+
+
 whole = write(
     {
         b"deep": {b"%06d" % n: b"v" * 50 for n in range(300)},
@@ -186,21 +220,18 @@ def test_garbage_after_valid_meta_raises_only_damaged_database(garbage: bytes, r
 @given(st.lists(st.lists(st.sampled_from([0, 300, 2_000, PAGE_BYTES - 36, 9_000]), max_size=20), max_size=5))
 def test_adding_entries_in_batches_writes_the_same_file(batches: list[list[int]]) -> None:
     content: dict[bytes, bytes] = {}
-    plan: Meta | None = None
-    for _ in range(2):
-        writer = DatabaseWriter(plan)
-        bucket = writer.bucket(b"bucket")
-        for number, sizes in enumerate(batches):
-            entries = {b"%d-%02d" % (number, place): bytes(size) for place, size in enumerate(sizes)}
-            bucket.add_all(list(entries), list(entries.values()))
-            content |= entries
-        plan = writer.finish()
-    assert writer.take() == write({b"bucket": content})
+    writer = DatabaseWriter()
+    bucket = writer.bucket(b"bucket")
+    for number, sizes in enumerate(batches):
+        entries = {b"%d-%02d" % (number, place): bytes(size) for place, size in enumerate(sizes)}
+        bucket.add_all(list(entries), list(entries.values()))
+        content |= entries
+    assert encode_head(writer.finish()) + writer.take() == write({b"bucket": content})
 
 
 @pytest.mark.parametrize("batches", [[[b""]], [[b"b", b"a"]], [[b"a"], [b"a"]]])
 def test_batch_with_keys_that_do_not_ascend_is_rejected(batches: list[list[bytes]]) -> None:
-    bucket = DatabaseWriter(None).bucket(b"bucket")
+    bucket = DatabaseWriter().bucket(b"bucket")
     for keys in batches[:-1]:
         bucket.add_all(keys, keys)
     with pytest.raises(ValueError, match="must ascend"):

@@ -9,7 +9,7 @@ import pytest
 
 from tercet.core.auth.values import Role, User, encode_role, encode_user
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_machine
-from tercet.core.etcd.bbolt import DamagedDatabase
+from tercet.core.etcd.bbolt import DamagedDatabase, sizes_of
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.schema import EtcdState, StoredAuth, StoredLease
@@ -132,7 +132,9 @@ def test_compaction_between_passes_does_not_change_export() -> None:
     machine.store.compact(100)
     while not machine.store.purge(1000):
         pass
+    sizes = list(keys.sizes())
     first = list(keys())
+    assert sizes == list(map(sizes_of, keys.batches()))
     machine.store.compact(250)
     while not machine.store.purge(1000):
         pass

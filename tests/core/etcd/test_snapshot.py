@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import subprocess
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -19,7 +22,16 @@ from tercet.core.etcd.schema import (
     encode_revision,
     encode_state,
 )
-from tercet.core.etcd.snapshot import HASH_BYTES, DatabaseHash, has_hash, snapshot_status
+from tercet.core.etcd.snapshot import (
+    HASH_BYTES,
+    DatabaseHash,
+    Export,
+    database_writes,
+    has_hash,
+    snapshot_status,
+)
+from tercet.core.mvcc.incremental import finish
+from tercet.core.mvcc.record import make_record
 from tercet.core.wire.proto import kv_pb2
 
 from tests.support.core.etcd.snapshots import FULL, history, key_entries, load, plain, save
@@ -47,6 +59,44 @@ def test_last_chunk_is_sha256_of_database() -> None:
     assert not has_hash(len(data) - 7)
 
 
+def test_export_fails_before_its_hash_if_the_entries_differ_from_the_measured_ones() -> None:
+    entries = {b"a": b"x"}
+    export = Export([(b"key", entries.items)])
+    finish(export.measure())
+    entries[b"a"] = b"x" * 5000
+    with pytest.raises(DamagedDatabase, match="planned 5 pages"):
+        list(export.chunks(4096))
+
+
+def test_single_pass_writes_the_same_database_which_is_invalid_until_the_end() -> None:
+    records = history(3000)
+    buckets = encode_state(FULL, partial(next, iter([key_entries(records)])))  # a second call fails
+    file = io.BytesIO()
+    for offset, data in database_writes(buckets, 50_000):
+        with pytest.raises(DamagedDatabase):
+            load(file.getvalue())
+        file.seek(offset)
+        file.write(data)
+    assert file.getvalue() == save(FULL, records)[:-HASH_BYTES]
+
+
+def test_imported_record_has_the_encoding_of_a_local_put() -> None:
+    """Members compare hashes of these bytes."""
+    record = make_record(b"key", 2, 300, 0, 7, b"value", -5)
+    assert record.data is not None
+    version_first, unknown_field = b"\x20\x07", b"\x78\x01"
+    foreign = msgspec.structs.replace(record, data=version_first + record.data + unknown_field)
+    assert load(save(FULL, [foreign]))[1] == [record]
+
+
+def test_import_and_status_reject_an_invalid_record() -> None:
+    data = save(FULL, [msgspec.structs.replace(history(0)[0], data=b"\xff")])
+    with pytest.raises(DamagedDatabase, match="cannot be decoded"):
+        load(data)
+    with pytest.raises(DamagedDatabase, match="cannot be decoded"):
+        snapshot_status(lambda offset, length: data[offset : offset + length], len(data))
+
+
 def test_snapshot_status_counts_the_keys_that_exist() -> None:
     records = history(100)
     data = save(FULL, records)
@@ -69,14 +119,25 @@ def test_database_hash_excludes_applied_index() -> None:
     assert computed(1, "3.4.0") != computed(1, "3.5.0")
 
 
+def put(**changes: Any) -> bytes:
+    """Return a put that is valid at revision 5 without the changes."""
+    fields = {"key": b"k", "create_revision": 5, "mod_revision": 5, "version": 1} | changes
+    return kv_pb2.KeyValue(**fields).SerializeToString()
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [
+        (encode_revision(5, 0) + b"x", put()),
+        (encode_revision(5, 0).replace(b"_", b"-"), put()),
+        (encode_revision(5, -1), put()),
+        (encode_revision(5, 0), put(key=b"")),
+        (encode_revision(5, 0), put(create_revision=0)),
+        (encode_revision(5, 0), put(create_revision=6)),
+        (encode_revision(5, 0), put(mod_revision=6)),
+        (encode_revision(5, 0), put(version=0)),
         (b"short", b""),
-        (encode_revision(5, 0) + b"x", b""),
         (encode_revision(5, 0), b"\xff"),
-        (encode_revision(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=4, version=1).SerializeToString()),
-        (encode_revision(5, 0), kv_pb2.KeyValue(key=b"k", mod_revision=5).SerializeToString()),
         (encode_revision(-1, 0) + b"t", kv_pb2.KeyValue(key=b"k").SerializeToString()),
         (encode_revision(5, 0) + b"t", b""),
     ],

@@ -30,6 +30,7 @@ from tercet.core.mvcc.chunks import (
     position_of_key,
     split_into_chunks,
     stored_chunks,
+    values_in,
 )
 from tercet.core.mvcc.record import (
     Record,
@@ -163,9 +164,9 @@ def test_stored_chunks_round_trip_except_gone_ones(one: Chunk, other: Chunk, dat
     expected = [(b, r.data) for b, r in zip(bare, every, strict=True) if r not in gone]
     found = [
         (record, value)
-        for records, (_, _, values), dropped in stored_chunks(memory)
-        for record, value in zip(records, values, strict=True)
-        if position_of(record) not in dropped
+        for stored in stored_chunks(memory)
+        for record, value in zip(stored.records, values_in(stored.row)[2], strict=True)
+        if position_of(record) not in stored.gone
     ]
     assert found == expected
 

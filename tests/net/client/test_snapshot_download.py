@@ -13,7 +13,8 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client import snapshot_download
 from tercet.net.client.rpc.client import RpcClient, open_client
-from tercet.net.client.snapshot_download import STALL_SECONDS, Download, SnapshotFailed, download_snapshot
+from tercet.net.client.snapshot_download import download_snapshot
+from tercet.net.client.snapshot_receiver import STALL_SECONDS, Download, SnapshotFailed
 from tercet.net.server.services import snapshots
 
 from tests.support.net.client.interruptions import MemoryFile

@@ -329,13 +329,13 @@ SNAPSHOT_FILES: Final = (
     Command(
         "restore <filename> --data-dir {output dir} [options]",
         "Restores an etcd member snapshot to an etcd directory",
-        "commands.snapshot:restore",
+        "commands.snapshot_restore:restore",
         flags=_RESTORE,
     ),
     Command(
         "status <filename>",
         "Gets backend snapshot status of a given file",
-        "commands.snapshot:status",
+        "commands.snapshot_status:status",
         long=_simple_list("status", "hash, revision, total keys, total size"),
     ),
 )
@@ -348,7 +348,7 @@ _COPIES: Final = (
             Command(
                 "save <filename>",
                 "Stores an etcd node backend snapshot to a given file",
-                "commands.snapshot:save",
+                "commands.snapshot_save:save",
                 long="Stores an etcd node backend snapshot to a given file\n\n"
                 "The file includes every write that was acknowledged before the command began, or the\n"
                 "command fails. With --allow-stale, it saves the member's state without a quorum, and\n"

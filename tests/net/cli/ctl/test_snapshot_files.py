@@ -11,7 +11,7 @@ import pytest
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.command import Command, encode_command
 from tercet.core.etcd.convert import state_of
-from tercet.core.etcd.schema import encode_state
+from tercet.core.etcd.schema import EtcdState, encode_revision, encode_state
 from tercet.core.etcd.snapshot import Export
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import finish
@@ -25,6 +25,8 @@ from tercet.net.real.backend import RealBackend
 from tercet.net.real.disk import RealFile
 from tercet.net.real.part_file import PartFile, PartFileError
 from tercet.net.real.thread_pool import DiskThreads
+
+from tests.support.core.etcd.snapshots import history, save
 
 
 @pytest.fixture
@@ -92,6 +94,20 @@ def test_restore_on_a_full_disk_leaves_nothing_and_can_be_repeated(
         assert run_program(ETCDCTL, words, {}) == 1
     assert sorted(path.name for path in here.rglob("*")) == ["a.db", "folder", "junk"]
     assert run_program(ETCDCTL, words, {}) == 0
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"), [("", "expected sha256"), ("--skip-hash-check", "Error: invalid database")]
+)
+def test_restore_of_a_file_with_a_damaged_late_page_leaves_nothing(
+    here: Path, flags: str, problem: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Without the hash, the restore finds the damage after it has written a part of the database."""
+    data = save(EtcdState(), history(9000))
+    (here / "a.db").write_bytes(data.replace(encode_revision(8999, 0), encode_revision(1, 0)))
+    assert run_program(ETCDUTL, ["snapshot", "restore", "a.db", *flags.split()], {}) == 1
+    assert problem in capfd.readouterr().err
+    assert sorted(path.name for path in here.iterdir()) == ["a.db", "folder", "junk"]
 
 
 @pytest.mark.parametrize("command", ["snapshot status", "hashkv"])
