@@ -19,13 +19,13 @@ from tests.support.paths import TOOLS
 #: The click command of each tool, relative to this package, and its summary.
 _SEARCHES: Final = {
     "bench": ("bench.commands:bench", "Benchmark Tercet and etcd side by side."),
+    "features": ("bench.features.command:main", "Time each feature on each interface, and its peers."),
     "service": ("bench.service.command:main", "Compare reads, commands and jobs with PostgreSQL."),
     "loads": ("bench.loads:main", "Compare ordinary loads with earlier commits, in virtual time."),
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
     "spread": ("bench.spread:main", "Measure the CPU time in which a spread block settles."),
     "spread-rows": ("bench.spread_rows:main", "Measure db.spread over a large table, on real nodes."),
-    "mirrors": ("bench.mirrors:main", "Measure db.mirror on real members, also in an overload."),
-    "secret-cost": ("bench.secret_cost:main", "Compare the CPU time with and without a secret."),
+    "mirrors": ("bench.mirrors:main", "Measure many mirrors when idle, in an overload and in a failover."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),
     "fuzz-cost": ("fuzz.cost:fuzz_cost_command", "Search for requests that stall a member."),

@@ -104,7 +104,7 @@ endef
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
 	$(TOOLS)/node-etcd/.installed $(TOOLS)/etcd3gw/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
-	$(VENV)/applications/.installed $(VENV)/pgqueuer/.installed etcd-tools
+	$(VENV)/applications/.installed $(VENV)/pgqueuer/.installed $(VENV)/peers/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 
@@ -216,6 +216,13 @@ $(VENV)/pgqueuer/.installed: tests/tools/install.mk constraints.txt | $(VENV)/.d
 	rm -rf $(@D)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts $(PINS) \
 		--target $(@D)/site-packages asyncpg==0.32.0 pgqueuer==1.6.0
+	@touch $@
+
+# The clients with which `features` compares Tercet's. They use the environment's grpcio and protobuf.
+$(VENV)/peers/.installed: tests/tools/install.mk | $(VENV)/.dev-installed
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $(@D)/site-packages \
+		aetcd==1.0.0 etcd-sdk-python==0.0.7
 	@touch $@
 
 # The compiler has its own environment, so that an update of constraints.txt does not change its output.

@@ -1,10 +1,9 @@
-"""Measure ``Client.mirror`` on three real members."""
+"""Measure many mirrors of one table on three real members: when idle, in an overload and in a failover."""
 
 from __future__ import annotations
 
 import re
 import time
-import timeit
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -12,7 +11,6 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any, Final
 
-import anyio
 import click
 import trio
 
@@ -24,8 +22,6 @@ from tests.tools.cpu_time import cpu_seconds
 _MODULE: Final = "tests.tools.bench.mirrors"
 _FILL_ROWS: Final = 5000
 _IDLE_MIRRORS: Final = 14
-_LOOKUPS: Final = 50_000
-_QUERIES: Final = 300
 
 
 @dataclass
@@ -41,10 +37,6 @@ class Flags(tercet.StateMachine):
     def put(self, start: int, stop: int, step: int, version: int) -> None:
         for number in range(start, stop, step):
             self.flags["acme", number] = Flag(True, version)
-
-    @tercet.query
-    def get(self, number: int) -> Flag:
-        return self.flags["acme", number]
 
     @tercet.query
     def total(self, count: int) -> int:
@@ -90,37 +82,7 @@ def _members_cpu(cluster: tercet.LocalCluster) -> float:
     return sum(cpu_seconds(cluster._processes.pid(name)) for name in cluster.members)
 
 
-def _cpu_of(cluster: tercet.LocalCluster, function: Callable[[], object]) -> tuple[float, float]:
-    """Return the CPU seconds of this process and of the members during a call."""
-    members = _members_cpu(cluster)
-    own = time.process_time()
-    function()
-    return time.process_time() - own, _members_cpu(cluster) - members
-
-
-def _lookup_us(flags: Any) -> float:
-    runs = timeit.repeat(lambda: flags.current()["acme", 7], number=_LOOKUPS, timer=time.thread_time)
-    return min(runs) / _LOOKUPS * 1e6
-
-
-async def _async_lookup_us(endpoints: str) -> float:
-    async with tercet.connect(endpoints, secret=False) as db, db.mirror(Flags.flags, max_age=600) as flags:
-        return _lookup_us(flags)
-
-
-def _measure_costs(cluster: tercet.LocalCluster, db: tercet.SyncClient, seconds: float) -> None:
-    with db.mirror(Flags.flags) as warm_up:
-        count = len(warm_up.current())
-    with ExitStack() as stack:
-        flags = db.mirror(Flags.flags, max_age=600)
-        own, members = _cpu_of(cluster, lambda: stack.enter_context(flags))
-        click.echo(f"loading {count:,} rows: client {own:.2f} CPU s, members {members:.2f} CPU s")
-        click.echo(f"look-up, blocking: {_lookup_us(flags):.2f} us")
-    for library in ("trio", "asyncio"):
-        microseconds = anyio.run(_async_lookup_us, cluster.endpoints, backend=library)
-        click.echo(f"look-up, {library}: {microseconds:.2f} us")
-    query = sum(_cpu_of(cluster, lambda: [db.call(Flags.get, 7) for _ in range(_QUERIES)])) / _QUERIES
-    click.echo(f"query, client and members: {query * 1e6:.0f} us")
+def _measure_idle(cluster: tercet.LocalCluster, seconds: float) -> None:
     with ExitStack() as stack:
         Node(stack, _MODULE).call("open", cluster.endpoints, _IDLE_MIRRORS, 5)
         idle = _idle_share(cluster, seconds)
@@ -134,7 +96,12 @@ def _measure_costs(cluster: tercet.LocalCluster, db: tercet.SyncClient, seconds:
 def _idle_share(cluster: tercet.LocalCluster, seconds: float) -> float:
     """Return the members' share of a core. The median leaves out their periodic check of all rows."""
     period = seconds / 5
-    return median(_cpu_of(cluster, lambda: time.sleep(period))[1] for _ in range(5)) / period
+    shares = []
+    for _ in range(5):
+        before = _members_cpu(cluster)
+        time.sleep(period)
+        shares.append((_members_cpu(cluster) - before) / period)
+    return median(shares)
 
 
 async def _load(endpoints: str, seconds: float, callers: int, call: Callable[..., Any]) -> int:
@@ -211,7 +178,7 @@ def _stress(cluster: tercet.LocalCluster, rows: int, mirrors: int, max_age: floa
 @click.option("--seconds", default=15.0, show_default=True, type=click.FloatRange(1),
               help="Duration of each phase.")  # fmt: skip
 def main(rows: int, stress: int, max_age: float, seconds: float) -> None:
-    """Measure look-ups, loading and the idle cost, or count reloads under load. Use an idle host."""
+    """Measure the cost of idle mirrors, or count reloads under load. Use an idle host."""
     with (
         tercet.LocalCluster(flags=["--machine", f"{_MODULE}:Flags"]) as cluster,
         tercet.connect_sync(cluster.endpoints, secret=False, timeout=60) as db,
@@ -221,7 +188,7 @@ def main(rows: int, stress: int, max_age: float, seconds: float) -> None:
         if stress:
             _stress(cluster, rows, stress, max_age, seconds)
         else:
-            _measure_costs(cluster, db, seconds)
+            _measure_idle(cluster, seconds)
 
 
 if __name__ == "__main__":
