@@ -31,9 +31,14 @@ def decode(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
+def unchanged(data: bytes) -> bytes:
+    """Return stored bytes as they are. Calling ``bytes`` would take three times as long."""
+    return data
+
+
 def reader_of(sample: AnyStr) -> Reader[AnyStr]:
     """Return the function that converts stored bytes to the type of ``sample``."""
-    return cast("Reader[AnyStr]", decode if isinstance(sample, str) else bytes)
+    return cast("Reader[AnyStr]", decode if isinstance(sample, str) else unchanged)
 
 
 def span_of(key: AnyStr | None, prefix: AnyStr | None) -> tuple[Span, Reader[AnyStr]]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import AnyStr, Generic
+from typing import Any, AnyStr, Generic
 
 import trio
 
-from .encoding import encode, span_of
+from .encoding import encode, span_of, unchanged
 from .rpc.client import RpcClient
+from .rpc.values import KeyValue
 from .values import Listing, key_value_of
 
 
@@ -29,7 +30,9 @@ async def read_range(
             raise TypeError("after=... continues a listing: pass prefix=... instead of a key")
         start = max(start, encode(after) + b"\0")  # the lowest key above ``after``
     result = await client.get(start, range_end=end, limit=limit, revision=revision, serializable=serializable)
-    rows = tuple(key_value_of(row, read) for row in result.kvs)
+    rows: tuple[KeyValue[Any], ...] = result.kvs
+    if read is not unchanged:
+        rows = tuple([key_value_of(row, read) for row in result.kvs])
     return Listing(rows, revision or result.header.revision, result.more)
 
 

@@ -376,7 +376,7 @@ def read_put(message: rpc.PutResponse) -> PutResult:
 
 
 def read_get(message: rpc.RangeResponse) -> GetResult:
-    kvs = tuple(key_value_of(kv) for kv in message.kvs)
+    kvs = tuple(map(key_value_of, message.kvs))
     return GetResult(header_of(message.header), kvs, message.count, message.more)
 
 
