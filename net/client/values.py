@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import AnyStr, Generic, overload
 
 import msgspec
@@ -10,11 +10,10 @@ import msgspec
 from tercet.core.wire.proto import kv_pb2
 
 from .encoding import Reader
-from .rpc import values
 from .rpc.values import KeyValue
 
 
-class Event(msgspec.Struct, Generic[AnyStr], frozen=True):
+class Event(msgspec.Struct, Generic[AnyStr], frozen=True, gc=False):
     """One change to one key, delivered by a watch.
 
     Example::
@@ -93,8 +92,12 @@ def key_value_of(stored: KeyValue[bytes] | kv_pb2.KeyValue, read: Reader[AnyStr]
     )
 
 
-def event_of(stored: values.Event, read: Reader[AnyStr]) -> Event[AnyStr]:
-    """Convert a watch event to the caller's string type."""
-    kv = stored.kv
-    value = None if stored.kind == "delete" else read(kv.value)
-    return Event(read(kv.key), value, kv.mod_revision, created=kv.version == 1)
+def events_of(messages: Iterable[kv_pb2.Event], read: Reader[AnyStr]) -> list[Event[AnyStr]]:
+    """Convert the events of a watch response to the caller's string type."""
+    deletion = kv_pb2.Event.DELETE
+    events = []
+    for message in messages:
+        kv = message.kv
+        value = None if message.type == deletion else read(kv.value)
+        events.append(Event(read(kv.key), value, kv.mod_revision, kv.version == 1))
+    return events

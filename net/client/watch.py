@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections import deque
 from types import TracebackType
-from typing import AnyStr, Generic
+from typing import AnyStr
 
 import trio
 
+from .batches import BatchedIterator
 from .encoding import Reader
 from .rpc.client import RpcClient
 from .rpc.watch import Watch
-from .values import Event, event_of
+from .values import Event, events_of
 
 
-class WatchStream(Generic[AnyStr]):
+class WatchStream(BatchedIterator[Event[AnyStr]]):
     """An async iterator over the changes to a key range. It resumes automatically after a lost connection.
 
     With ``async with``, the watch is established before the body starts and cancelled at exit. Without it,
@@ -33,17 +33,17 @@ class WatchStream(Generic[AnyStr]):
     _can_be_lost = False  # for the asyncio bridge
 
     def __init__(self, client: RpcClient, watch: Watch, read: Reader[AnyStr]) -> None:
+        super().__init__()
         self._client = client
         self._opened = False
         self._watch = watch
         self._read: Reader[AnyStr] = read
-        self._buffered: deque[Event[AnyStr]] = deque()
-        self._stepping = trio.Lock()  # concurrent steps take turns
 
     async def __aenter__(self) -> WatchStream[AnyStr]:
         if self._opened:
             await trio.lowlevel.checkpoint()
         else:
+            self._watch.close_stream()  # a step that has outlived the previous block has opened another
             with self._client.opening("a watch"):
                 await self._watch.__aenter__()
             self._opened = True
@@ -67,14 +67,17 @@ class WatchStream(Generic[AnyStr]):
             ClusterRestored: The cluster was restored or replaced. Recover as from ``Compacted``.
             WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
-        async with self._stepping:
-            await trio.lowlevel.checkpoint_if_cancelled()  # while this task was acquiring the lock
-            if not self._opened:
-                await self.__aenter__()
-            while not self._buffered:
-                batch = await self._watch.receive()
-                self._buffered.extend(event_of(event, self._read) for event in batch.events)
-            return self._buffered.popleft()
+        return await self._next_item()
+
+    def _is_ready(self) -> bool:
+        return self._opened and bool(self._batch)
+
+    async def _refill(self) -> None:
+        if self._opened:
+            received = await self._watch.receive_messages()
+            self._batch.extend(events_of(received.events, self._read))
+        else:
+            await self.__aenter__()
 
 
 def next_revision_of(stream: WatchStream[AnyStr]) -> int:

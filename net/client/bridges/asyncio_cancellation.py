@@ -447,7 +447,7 @@ def shield_from_anyio() -> Iterator[None]:
 def _imported_anyio() -> Any:
     """Return the module ``anyio``, or None if the program has not imported it."""
     anyio = sys.modules.get("anyio")
-    is_complete = hasattr(anyio, "CancelScope")  # another thread may be importing it
+    is_complete = anyio is not None and hasattr(anyio, "CancelScope")  # another thread may be importing it
     return anyio if is_complete and not IGNORES_ANYIO.get() else None
 
 

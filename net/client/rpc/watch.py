@@ -19,20 +19,24 @@ another incarnation. With etcd or a proxy, which report none, three checks detec
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, NoReturn
+from operator import attrgetter
+from typing import Final, NamedTuple, NoReturn
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.backoff import Backoff
 
 from .channel import Call, GrpcChannel
 from .errors import ClusterMismatch, ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
 from .protocols import Caller
-from .values import Event, KeyValue, WatchBatch, event_of
+from .values import Event, KeyValue, WatchBatch, event_of, key_value_of
 
 PATH = "/etcdserverpb.Watch/Watch"
 RETRY_SECONDS = 0.1
@@ -43,6 +47,14 @@ PROGRESS_SECONDS: Final = 5.0  # Fixed: a late notification ends no watch.
 _UNAVAILABLE: Final = "rpc error: code = Unavailable "
 _PROGRESS_REQUEST: Final = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 _RENEWALS_MAX = 5  # token renewals before an auth error is raised
+_REVISION_OF: Final = attrgetter("kv.mod_revision")
+
+
+class MessageBatch(NamedTuple):
+    """A ``WatchBatch`` with protobuf events, for a caller that converts them to a type of its own."""
+
+    revision: int
+    events: Sequence[kv_pb2.Event]
 
 
 def orders_requested_progress(version: str) -> bool:
@@ -113,7 +125,7 @@ class Watch:
         self._call: Call | None = None
         self._status_call: Call | None = None  # for the member's version
         self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag
-        self._fragments: list[Event] = []
+        self._fragments: list[kv_pb2.Event] = []
         # The delivered puts that a new stream has yet to repeat (check 3); None: that replay is over.
         self._puts_to_replay: set[KeyValue[bytes]] | None = None
         self._next_progress_request_at = inf  # on the monotonic clock; inf: never
@@ -151,6 +163,11 @@ class Watch:
             WatchCancelled: The server ended the watch permanently.
             ConnectionLost: The stream ended; only without ``resume``.
         """
+        revision, messages = await self.receive_messages()
+        return WatchBatch(revision, tuple(map(event_of, messages)))
+
+    async def receive_messages(self) -> MessageBatch:
+        """Like ``receive``, but do not convert the events."""
         while True:
             if self._call is None:
                 await self._open()
@@ -301,7 +318,7 @@ class Watch:
         call.send(request, end=True)
         return call
 
-    def _read(self, response: rpc.WatchResponse) -> WatchBatch | None:
+    def _read(self, response: rpc.WatchResponse) -> MessageBatch | None:
         """Process a response. Return its batch, or None if it contains nothing for the caller."""
         self._check_cluster(response.header.cluster_id)
         if response.canceled:
@@ -310,10 +327,11 @@ class Watch:
         if response.created:  # also reached from ``receive``, after a cancelled ``_open``
             self._on_created(response.header.revision)
             return None
-        self._fragments += [event_of(event) for event in response.events]
         if response.fragment:
+            self._fragments += response.events
             return None
-        received = self._fragments
+        # A list keeps a Python object for each event, which costs more than an iteration over the field.
+        received = [*self._fragments, *response.events] if self._fragments else response.events
         self._fragments = []
         return self._deliver(received, response.header.revision)
 
@@ -330,7 +348,7 @@ class Watch:
         else:
             self._raise_cancelled(response)
 
-    def _deliver(self, received: list[Event], header_revision: int) -> WatchBatch | None:
+    def _deliver(self, received: Sequence[kv_pb2.Event], header_revision: int) -> MessageBatch | None:
         """Return the batch for the events of a whole response, and advance the resume revision past it.
 
         A new stream repeats the last delivered events (check 3). They are checked and left out. A response
@@ -338,18 +356,20 @@ class Watch:
         """
         # The stream has sent all events up to this revision.
         complete_through = received[-1].kv.mod_revision if received else header_revision
-        self._check_replay(received, complete_through)
-        events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)
+        replayed_count = bisect_left(received, self.next_revision, key=_REVISION_OF)
+        self._check_replay(received[:replayed_count], complete_through)
+        events = received[replayed_count:] if replayed_count else received
         is_only_replay = bool(received) and not events
         is_progress_of_lagging_member = not received and complete_through < self.next_revision - 1
         if is_only_replay or is_progress_of_lagging_member:
             return None
         if events:
             self._replay_from = complete_through
-            self._last_events = tuple(event for event in events if event.kv.mod_revision == complete_through)
+            last_revision_start = bisect_left(events, complete_through, key=_REVISION_OF)
+            self._last_events = tuple(map(event_of, events[last_revision_start:]))
         self.next_revision = max(self.next_revision, complete_through + 1)
         self._seen_revision = max(self._seen_revision, complete_through)
-        return WatchBatch(header_revision, events)
+        return MessageBatch(header_revision, events)
 
     def _on_created(self, revision: int) -> None:
         """Handle the creation of the watch on a member that is at ``revision``.
@@ -393,15 +413,15 @@ class Watch:
         if revision < self._seen_revision:
             self._fail_restored(f"the revision went back from {self._seen_revision} to {revision}")
 
-    def _check_replay(self, received: list[Event], complete_through: int) -> None:
+    def _check_replay(self, events: Sequence[kv_pb2.Event], complete_through: int) -> None:
         """Detect a restore from replayed events that differ from the delivered ones (check 3).
 
-        The stream is complete up to the revision ``complete_through``, and ``received`` are its newest
-        events.
+        The stream is complete up to the revision ``complete_through``, and ``events`` are those of its newest
+        response that precede the resume revision.
         """
         if self._puts_to_replay is None:
             return
-        replayed = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
+        replayed = {key_value_of(event.kv) for event in events}
         self._puts_to_replay -= replayed
         never_delivered = replayed - {event.kv for event in self._last_events}
         has_skipped_puts = bool(self._puts_to_replay) and complete_through >= self._replay_from
