@@ -156,12 +156,12 @@ def test_one_action_retries_the_failed_jobs_of_a_group(member: Member, page: Bro
     assert_fits(page)
     click(page, "Retry all")
     expect_text(page, MARKUP, DIALOG)
-    page.evaluate(HOLD_CHANGES)
+    page.evaluate(HOLD_CHANGES.replace("/call|txn/.test(path)", "/changing/.test(options.body)"))
     click(page, "Retry all")
     expect(page, "changes === 1")
     assert page.evaluate("document.querySelector('dialog [type=submit]').ariaDisabled") == "true"
     assert_fits(page)
-    call_mail(member, "outbox.delete", 1250)  # after the listing
+    call_mail(member, "outbox.delete", 1250)  # after the count
     page.evaluate("release()")
     expect_text(page, "Retried: 299 of 300 jobs. Skipped: 1,", NOTICE)
     expect(page, f"{JOB_COUNT} === '0 jobs'")
@@ -387,5 +387,5 @@ def test_next_user_sees_nothing_of_the_previous_one_and_has_only_own_permissions
         page.evaluate("location.hash = 'machines?name=mail&table=outbox&state=failed'")
         click(page, "Retry all")
         click(page, "Retry all")
-        expect_text(page, "failed: permission denied. Retried before that: 0 of 2 jobs", OUTCOME)
+        expect_text(page, "failed: permission denied", OUTCOME)
         assert_fits(page)

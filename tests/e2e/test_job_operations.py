@@ -12,6 +12,7 @@ import pytest
 
 from tercet.net.cli.ctl.commands import machine_jobs
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
+from tercet.net.cli.ctl.errors import INTERRUPTED
 from tercet.net.cli.ctl.run import run_program
 
 from tests.support.e2e.console_page import (
@@ -91,24 +92,44 @@ def test_bulk_actions_change_only_the_selected_jobs(cluster: Cluster) -> None:
     assert "(scheduled: 1, ready: 1102, running: 0, failed: 1," in ctl(cluster, "machine show mail")
 
 
-def test_bulk_action_spares_a_job_that_starts_after_the_listing(
+def test_bulk_action_spares_a_job_that_starts_after_the_count(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     member = cluster.members[0]
     call_mail(member, "send", 5, "Waits for a slot")
-    list_jobs = machine_jobs._list_jobs
+    run_step = machine_jobs._run_step
 
-    def list_and_add_a_worker(*arguments: Any) -> dict[str, str]:
-        states = list_jobs(*arguments)
+    def run_step_and_add_a_worker(*arguments: Any) -> dict[str, Any]:
+        monkeypatch.undo()
+        progress = run_step(*arguments)
         call_mail(member, "outbox.join", int(call(member, "lease/grant", TTL=3600)["ID"]), "n2", 1, [])
         wait_until("job 5 runs", lambda: "running" in ctl(cluster, "machine jobs mail outbox --prefix 5"))
-        return states
+        return progress
 
-    monkeypatch.setattr(machine_jobs, "_list_jobs", list_and_add_a_worker)
+    monkeypatch.setattr(machine_jobs, "_run_step", run_step_and_add_a_worker)
     line = f"--endpoints {member.endpoint} machine delete-job mail outbox --state ready -w json"
     assert run_program(ETCDCTL, [*CTL_TIMEOUT_FLAGS, *line.split()], {}) == 0
     assert capfd.readouterr().out == '{"changed":1,"skipped":1}\n'
     assert "running" in ctl(cluster, "machine jobs mail outbox --prefix 5")
+
+
+def test_interrupted_bulk_action_reports_its_progress_and_can_be_repeated(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    call_mail(cluster.members[0], "send_many", 1000, 300, "ann")
+    run_step = machine_jobs._run_step
+
+    def run_step_until_interrupted(*arguments: Any) -> dict[str, Any]:
+        if arguments[-1].get("changed"):
+            raise KeyboardInterrupt
+        return run_step(*arguments)
+
+    monkeypatch.setattr(machine_jobs, "_run_step", run_step_until_interrupted)
+    line = "machine delete-job mail outbox --group ann"
+    arguments = [*CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[1].endpoint, *line.split()]
+    assert run_program(ETCDCTL, arguments, {}) == INTERRUPTED
+    assert "interrupted\nDeleted: at least 250 of 300 jobs. Run the command again" in capfd.readouterr().err
+    assert ctl(cluster, line) == "Deleted: 50 of 50 jobs\n"
 
 
 def test_each_step_in_the_job_alerts_works_and_keeps_the_jobs(cluster: Cluster) -> None:
@@ -124,7 +145,7 @@ def test_each_step_in_the_job_alerts_works_and_keeps_the_jobs(cluster: Cluster) 
 
 def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluster) -> None:
     member = cluster.members[-1]
-    for name in ("root", "ann", "bob"):
+    for name in ("root", "ann", "bob", "cat"):
         call(member, "auth/user/add", name=name, password="p")
         call(member, "auth/role/add", name=name)
         call(member, "auth/user/grant", user=name, role=name)
@@ -132,13 +153,19 @@ def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluste
     call(member, "auth/role/grant", name="ann", perm=permission)
     prefix = {"permType": "READ", "key": encoded("machine/mail/"), "range_end": encoded("machine/mail0")}
     call(member, "auth/role/grant", name="bob", perm=prefix)
+    for each in (permission, prefix):
+        call(member, "auth/role/grant", name="cat", perm=each)
     call(member, "auth/enable")
     for command in ("jobs", "workers", "groups", "pause-jobs", "retry-job --state failed", "delete-job"):
         key = "1" if command == "delete-job" else ""
         assert "permission denied" in ctl(cluster, f"--user ann:p machine {command} mail outbox {key}")
     assert ctl(cluster, "--user ann:p machine retry-job mail outbox 1") == "OK\n"
     refusal = ctl(cluster, "--user bob:p machine delete-job mail outbox --state ready")
-    assert "permission denied\nDeleted: at least 0 of 2 jobs" in refusal
+    assert "permission denied\nNo job was changed." in refusal
+    assert "permission denied" in ctl(cluster, "--user cat:p machine delete-job mail outbox --state ready")
+    assert (
+        ctl(cluster, "--user cat:p machine retry-job mail outbox --state ready") == "Retried: 2 of 2 jobs\n"
+    )
 
 
 @pytest.mark.needs("chromium")

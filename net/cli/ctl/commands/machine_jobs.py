@@ -1,13 +1,13 @@
 """The ``machine`` subcommands that change job tables. They are Tercet extensions.
 
-A *bulk action* first lists the jobs that ``--state`` and ``--group`` select. It then passes each key together
-with its listed state, so that the leader spares a job that has started or ended meanwhile.
+A *bulk action* changes the jobs that ``--state`` and ``--group`` select. The leader runs it in steps, and
+this program only passes the result of each step to the next (``statemachine.jobs.bulk``).
 """
 
 from __future__ import annotations
 
 import json
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
@@ -18,22 +18,13 @@ from ..context import Context
 from ..errors import ERROR, INTERRUPTED, Failure
 from ..output import write
 from .call import parse_argument
-from .machine import INSPECT, is_json, selected_group
-from .machine_lifecycle import (
-    _check_format_and_settings,
-    _error_message,
-    _print_result,
-    _progress_bar,
-    _ShowProgress,
-)
+from .machine import is_json, selected_group
+from .machine_lifecycle import _check_format_and_settings, _error_message, _print_result, _progress_bar
 
 _Action: TypeAlias = Literal["retry", "fail", "delete"]
 
+_CALL: Final = "/tercetpb.Machines/Call"
 _CALL_MANY: Final = "/tercetpb.Machines/CallMany"
-_LISTED_PER_REQUEST: Final = 1000
-_CHANGED_PER_REQUEST: Final = 200  # keeps the leader's event loop responsive
-#: Ends a listing that new jobs keep extending. A cluster supports no more jobs than this.
-_SELECTED_JOBS_MAX: Final = 1_000_000
 _RESULTS: Final[dict[_Action, str]] = {"retry": "Retried", "fail": "Marked as failed", "delete": "Deleted"}
 
 
@@ -70,11 +61,14 @@ def _change_jobs(context: Context, action: _Action) -> None:
 
 def _change_given_jobs(context: Context, action: _Action) -> None:
     """Change the jobs whose keys are arguments. Raise ``RpcRejected`` if some are unchanged."""
-    keys = context.arguments[2:]
+    machine, field, *keys = context.arguments
     expected_state = [context.text("state")] if context.text("state") else []
     arguments = [json.dumps([parse_argument(key), *expected_state]) for key in keys]
-    with BlockingClient(context.settings()) as client:
-        failures = _call_for_each(context, client, action, arguments)
+    calls = rpc.Calls(machine=machine, method=f"{field}.{action}", arguments=arguments)
+    response = call_once(
+        context.settings(), _CALL_MANY, rpc.CallManyRequest(calls=[calls]), rpc.CallManyResponse
+    )
+    failures = response.groups[0].failures
     if failures:
         text = f"{len(failures)} of {len(keys)} jobs are unchanged: {failures[0].message}"
         raise RpcRejected(Status(failures[0].code), text)
@@ -83,78 +77,52 @@ def _change_given_jobs(context: Context, action: _Action) -> None:
 
 def _change_selected_jobs(context: Context, action: _Action) -> None:
     """Run a bulk action, and print its counts. If it stops early, the ``Failure`` has the count so far."""
-    changed = 0
+    progress: dict[str, Any] = {"state": context.text("state"), "group": context.text("group")}
+
+    def stopped(status: int, reason: str) -> Failure:
+        if progress.get("phase") not in ("changing", "done"):
+            return Failure(status, f"{reason}\nNo job was changed.")
+        so_far = f"{_RESULTS[action]}: at least {progress['changed']} of {progress['total']} jobs"
+        return Failure(status, f"{reason}\n{so_far}. Run the command again for the others.")
+
     with _progress_bar() as show, BlockingClient(context.settings()) as client:
-        states = _list_jobs(context, client, action, show)
-        # The keys stay JSON text, as the member has written them.
-        arguments = [f'[{key},"{state}"]' for key, state in states.items()]
-
-        def stopped(status: int, reason: str) -> Failure:
-            progress = f"{_RESULTS[action]}: at least {changed} of {len(arguments)} jobs"
-            return Failure(status, f"{reason}\n{progress}. Run the command again for the others.")
-
         try:
-            for start in range(0, len(arguments), _CHANGED_PER_REQUEST):
-                show("changing", start, len(arguments))
-                batch = arguments[start : start + _CHANGED_PER_REQUEST]
-                failures = _call_for_each(context, client, action, batch)
-                changed += len(batch) - len(failures)
-                for failure in failures:
-                    # The method rejects only a job that has left its state. A missing permission must not
-                    # look like that.
-                    if (failure.code, failure.cause) != (Status.FAILED_PRECONDITION, failure.REJECTED):
-                        raise stopped(ERROR, failure.message)
+            while progress.get("phase") != "done":
+                progress = _run_step(context, client, action, progress)
+                show(progress["phase"], progress["changed"], progress["total"])
         except TercetError as error:
             raise stopped(ERROR, _error_message(error)) from None
         except KeyboardInterrupt:
             raise stopped(INTERRUPTED, "interrupted") from None
 
-    skipped = len(arguments) - changed
-    lines = [f"{_RESULTS[action]}: {changed} of {len(arguments)} jobs"]
+    changed = progress["changed"]
+    skipped = progress["total"] - changed - progress["damaged"]
+    lines = [f"{_RESULTS[action]}: {changed} of {progress['total']} jobs"]
     if skipped:
-        lines.append(f"Skipped: {skipped}, whose state had changed since the listing")
+        lines.append(f"Skipped: {skipped}, whose state had changed meanwhile")
+    if progress["damaged"]:
+        reason = f"the rows of {progress['damaged']} jobs are damaged, such as {progress['error']}"
+        raise Failure(ERROR, "\n".join([reason, *lines]))
     _print_result(context, {"changed": changed, "skipped": skipped}, *lines)
 
 
-def _list_jobs(
-    context: Context, client: BlockingClient, action: _Action, show: _ShowProgress
-) -> dict[str, str]:
-    """Return the state of each job that a bulk action changes, by its key as JSON."""
+def _run_step(
+    context: Context, client: BlockingClient, action: _Action, progress: dict[str, Any]
+) -> dict[str, Any]:
+    """Run one step of a bulk action, and return its ``BulkAction``. Raises ``TercetError``."""
     machine, field = context.arguments
-    request = rpc.InspectRequest(
-        machine=machine,
-        part=rpc.InspectRequest.JOBS,
-        field=field,
-        job_state=context.text("state"),
-        job_group=context.text("group"),
-        limit=_LISTED_PER_REQUEST,
+    arguments = json.dumps({"bulk": progress}, ensure_ascii=False)
+    request = rpc.CallRequest(
+        machine=machine, method=f"{field}.{action}", arguments=arguments, inline_failure=True
     )
-    # Only an explicit --state restarts running jobs, and a job cannot fail twice.
-    omitted_state = "" if request.job_state else {"retry": "running", "fail": "failed", "delete": ""}[action]
-    states: dict[str, str] = {}
-    while True:
-        response = client.call(INSPECT, request, rpc.InspectResponse)
-        for job in response.jobs:
-            if job.state != omitted_state:
-                states[job.item.key] = job.state
-        if not response.next:
-            return states
-        if len(states) > _SELECTED_JOBS_MAX:
-            raise Failure(ERROR, f"more than {_SELECTED_JOBS_MAX} jobs match: select a state and a group")
-        table = response.fields[0]
-        total = getattr(table.job_table, request.job_state) if request.job_state else table.item_count
-        show("listing", len(states), total)
-        request.after = response.next
-
-
-def _call_for_each(
-    context: Context, client: BlockingClient, method: str, arguments: list[str]
-) -> list[rpc.CallFailure]:
-    """Call a method of the job table once for each JSON array of arguments, and return the failures."""
-    machine, field = context.arguments[:2]
-    calls = rpc.Calls(machine=machine, method=f"{field}.{method}", arguments=arguments)
-    response = client.call(_CALL_MANY, rpc.CallManyRequest(calls=[calls]), rpc.CallManyResponse)
-    return list(response.groups[0].failures)
+    response = client.call(_CALL, request, rpc.CallResponse)
+    if not response.HasField("failure"):
+        result: dict[str, Any] = json.loads(response.result)
+        return result
+    if response.failure.code == Status.INVALID_ARGUMENT:  # the leader's method has no parameter ``bulk``
+        text = "the leader's build cannot run bulk actions: upgrade the members, or pass the keys of the jobs"
+        raise RpcRejected(Status.UNIMPLEMENTED, text)
+    raise RpcRejected(Status(response.failure.code), response.failure.message)
 
 
 def pause_jobs(context: Context) -> None:
@@ -176,5 +144,5 @@ def _set_pause(context: Context, method: str) -> None:
     machine, field = context.arguments
     arguments = json.dumps([selected_group(context)])
     request = rpc.CallRequest(machine=machine, method=f"{field}.{method}", arguments=arguments)
-    call_once(context.settings(), "/tercetpb.Machines/Call", request, rpc.CallResponse)
+    call_once(context.settings(), _CALL, request, rpc.CallResponse)
     write("{}\n" if as_json else "OK\n")

@@ -1,17 +1,13 @@
-// Counts and retries all jobs of a selection, with the requests of `tercetctl machine retry-job`.
-// It first lists the jobs. It then passes each key with its state, so that the leader spares a job that has
-// started or ended meanwhile.
+// Counts and retries all jobs of a selection. The leader retries them in steps, as for `tercetctl machine
+// retry-job`, and this page only passes the result of each step to the next (statemachine/jobs/bulk.py).
 
 import { changeInDialog } from "./actions.js";
-import { callWithLeader, FAILED_PRECONDITION, RpcError } from "./api.js";
+import { callWithLeader, INVALID_ARGUMENT, RpcError } from "./api.js";
 import { button, h, note } from "./dom.js";
 import { count, plural } from "./format.js";
 import { session } from "./session.js";
 
-// As in cli/ctl/commands/machine_jobs.py.
 const LISTED_PER_REQUEST = 1000;
-const CHANGED_PER_REQUEST = 200;
-const SELECTED_JOBS_MAX = 1_000_000;
 /** The view repeats its count and its search after every change, so each ends after this many requests. */
 export const SCAN_REQUESTS_MAX = 3;
 
@@ -46,44 +42,42 @@ export async function countJobs(selection, signal) {
   return plural(total, "job");
 }
 
-/** Return the arguments of a retry for each selected job. */
-async function listArguments(selection, signal, progress) {
-  const found = new Set();
-  for await (const { jobs } of pagesOf(selection, signal)) {
-    // The key stays JSON text, because parsing would round a 64-bit integer.
-    for (const job of jobs) found.add(`[${job.item.key},"${job.state}"]`);
-    if (found.size > SELECTED_JOBS_MAX) throw new Error(`more than ${count(SELECTED_JOBS_MAX)} jobs match`);
-    progress.textContent = `Listed: ${plural(found.size, "job")}`;
-  }
-  return [...found];
+/** Run one step of a retry, and return its `BulkAction`. */
+async function runStep({ machine, field }, bulk, signal) {
+  const message = {
+    machine,
+    method: `${field}.retry`,
+    arguments: JSON.stringify({ bulk }),
+    inline_failure: true,
+  };
+  const { result, failure } = await callWithLeader("machine/call", message, signal);
+  if (!failure) return JSON.parse(result);
+  // The leader's method has no parameter `bulk`.
+  const isUnsupported = failure.code === INVALID_ARGUMENT;
+  const unsupported = "the leader's build cannot run bulk actions: upgrade the members";
+  throw new RpcError(failure.code, isUnsupported ? unsupported : failure.message);
 }
 
 /** Retry the selected jobs, and return a summary. An error has the count so far. */
 async function retryJobs(selection, progress) {
   const { signal } = session;
-  const all = await listArguments(selection, signal, progress).catch((error) => {
-    throw Object.assign(new Error(error.message), { isDefinite: true }); // a listing changes nothing
-  });
-  const calls = { machine: selection.machine, method: `${selection.field}.retry` };
-  let changed = 0;
+  let bulk = { state: selection.state, group: selection.group };
+  const share = () => `${count(bulk.changed)} of ${plural(bulk.total, "job")}`;
   function stop({ message, isDefinite }) {
-    const soFar = `Retried before that: ${count(changed)} of ${plural(all.length, "job")}`;
-    throw Object.assign(new Error(`${message}. ${soFar}`), { isDefinite });
+    const hasOnlyCounted = bulk.phase !== "changing";
+    if (hasOnlyCounted) throw Object.assign(new Error(message), { isDefinite: true });
+    throw Object.assign(new Error(`${message}. Retried before that: ${share()}`), { isDefinite });
   }
-  for (let start = 0; start < all.length; start += CHANGED_PER_REQUEST) {
-    const batch = all.slice(start, start + CHANGED_PER_REQUEST);
-    const message = { calls: [{ ...calls, arguments: batch }] };
-    const { groups } = await callWithLeader("machine/call-many", message, signal).catch(stop);
-    const { failures = [] } = groups[0];
-    changed += batch.length - failures.length;
-    progress.textContent = `Retried so far: ${count(changed)} of ${plural(all.length, "job")}`;
-    // The method rejects only a job that has left its state. A missing permission must not look like that.
-    const error = failures.find((failure) => failure.code !== FAILED_PRECONDITION || failure.cause);
-    if (error) stop(new RpcError(error.code, error.message));
+  while (bulk.phase !== "done") {
+    bulk = await runStep(selection, bulk, signal).catch(stop);
+    progress.textContent =
+      bulk.phase === "counting" ? `Counted: ${plural(bulk.total, "job")}` : `Retried so far: ${share()}`;
   }
-  const summary = `Retried: ${count(changed)} of ${plural(all.length, "job")}.`;
-  if (changed === all.length) return summary;
-  return `${summary} Skipped: ${count(all.length - changed)}, whose state had changed since the listing.`;
+  const skipped = bulk.total - bulk.changed - bulk.damaged;
+  let summary = `Retried: ${share()}.`;
+  if (skipped) summary += ` Skipped: ${count(skipped)}, whose state had changed meanwhile.`;
+  if (bulk.damaged) summary += ` Damaged: ${count(bulk.damaged)}, such as ${bulk.error}`;
+  return summary;
 }
 
 /** Return the button that retries a `Selection` with a state. `amount` is a result of `countJobs`. */
