@@ -1,28 +1,42 @@
-"""Observe a state derived from a key range: read it, and read it again whenever the range changes."""
+"""Observe a state derived from a key range: read the range once, and then apply the events of one watch.
+
+A watch can trail the cluster by any amount. So after a change, a linearizable read of one key gives the
+current revision, and the state is returned once the watch has passed that. A state thus includes every write
+that was acknowledged before its step began. If the watch does not get there soon, the range is read again.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown, TercetError, Unavailable
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.net.connections.backoff import Backoff
 
 from .encoding import Span
+from .local_copy import LocalCopy
 from .rpc.channel import GrpcChannel
 from .rpc.client import RpcClient
 from .rpc.errors import Compacted
+from .rpc.watch import Watch, orders_requested_progress
 
 View = TypeVar("View")
 
+#: The stream of a watch is closed after one or two such periods without a step.
+IDLE_SECONDS: Final = 1.0  # Fixed: it concerns the reader, and not the network.
+#: A watch may take this long to catch up, plus twice the duration of the last read of the range.
+CATCH_UP_SECONDS: Final = 0.1  # Fixed: the duration of the read adapts the limit to the network.
+
 
 class _LastRead(NamedTuple):
-    """The revision of a read, and the connection that was current before it."""
+    """A read of the whole range, and the watch that follows it."""
 
     revision: int
-    connection: GrpcChannel
+    connection: GrpcChannel  # the one that was current before the read
+    seconds: float
+    watch: Watch
 
 
 class Observer(Generic[View]):
@@ -33,6 +47,8 @@ class Observer(Generic[View]):
     A slow reader skips intermediate states, but never the latest one. If the first state does not arrive
     within the client's timeout, the iterator raises ``Unreachable``; later it waits while the cluster is
     unreachable. It reads the state again after every reconnect, so it follows a restored cluster.
+
+    It needs no closing: its watch ends within 2 seconds of its last step, and resumes with the next one.
 
     Example::
 
@@ -46,7 +62,7 @@ class Observer(Generic[View]):
         self,
         client: RpcClient,
         span: Span,
-        load: Callable[[], Awaitable[tuple[View, int]]],
+        copy: LocalCopy[View] | Callable[[], Awaitable[tuple[View, int]]],
         *,
         wait: bool = False,
     ) -> None:
@@ -55,18 +71,21 @@ class Observer(Generic[View]):
         Args:
             client: An entered client.
             span: The key range that the state is derived from.
-            load: Reads the state and returns it with its revision.
+            copy: Keeps the keys of that range, and derives the state.
             wait: Also wait for the first state without a limit.
         """
         self._waits_for_first_state = wait
         self._client = client
         self._span = span
-        self._load = load
+        self._copy = copy if isinstance(copy, LocalCopy) else _Reread(copy)
         self._has_returned_state = False
-        self._returned_state: View | None = None  # the latest one; None can also be a state
-        #: The read after which to wait for a change. None: read again without a wait.
-        self._last_read: _LastRead | None = None
+        self._last_read: _LastRead | None = None  # None: read again without a wait
+        self._has_new_events = False  # the copy has events, but the watch has not caught up since
+        #: The connection whose server's version is known, and whether ``orders_requested_progress`` holds.
+        self._progress_support: tuple[GrpcChannel, bool] | None = None
         self._stepping = trio.Lock()  # concurrent steps take turns
+        self._step_count = 0
+        self._has_idle_task = False  # ``_close_when_idle`` is running
 
     def __aiter__(self) -> Observer[View]:
         return self
@@ -74,50 +93,147 @@ class Observer(Generic[View]):
     async def __anext__(self) -> View:
         """Return the state once it differs from the last one returned. A cancelled call loses nothing."""
         async with self._stepping:
+            self._step_count += 1
             if self._has_returned_state or self._waits_for_first_state:
                 return await self._next_state()
             with self._client.opening("a watch"):
                 return await self._next_state()
 
     async def _next_state(self) -> View:
-        """Wait for a change and load the state, until that is a new one. Retry transient errors.
+        """Wait for a change and update the copy, until its state is a new one. Retry transient errors.
 
-        ``_last_read`` records the progress, so a call that follows a cancelled one continues with the same
+        The attributes record the progress, so a call that follows a cancelled one continues with the same
         wait or read.
         """
         backoff = Backoff(self._client.world)
         while True:
             try:
-                if self._last_read is not None:
-                    await self._wait_for_change(self._last_read.revision, self._last_read.connection)
-                    self._last_read = None
-                connection = await self._client.connection()
-                view, revision = await self._load()
+                read = self._last_read
+                if read is None or not await self._wait_for_change(read.revision, read.connection):
+                    await self._read_range()
             except TercetError as error:
-                self._last_read = None
+                self._drop_watch()
                 if not is_transient(error):
                     raise
                 await backoff.sleep()
             else:
                 backoff.reset()
-                self._last_read = _LastRead(revision, connection)
-                if not self._has_returned_state or view != self._returned_state:
+                self._has_new_events = False
+                if self._copy.commit() or not self._has_returned_state:
                     self._has_returned_state = True
-                    self._returned_state = view
-                    return view
+                    return self._copy.state()
 
-    async def _wait_for_change(self, revision: int, connection: GrpcChannel) -> None:
-        """Wait until a key may have changed since the read at ``revision``.
-
-        The revision is valid only on the same connection: another one may lead to a restored cluster.
-        """
-        if not connection.usable:
-            return
+    async def _read_range(self) -> None:
+        """Replace the copy with the result of a read, and prepare a watch, which opens on its first use."""
+        self._drop_watch()
+        client = self._client
         start, end = self._span
-        async with self._client.watch(
-            start, range_end=end, start_revision=revision + 1, seen_revision=revision, resume=False
-        ) as watch:
-            await watch.receive()
+        connection = await client.connection()
+        started_at = client.world.clock.monotonic()
+        if isinstance(self._copy, _Reread):
+            self._copy.loaded, revision = await self._copy.load()
+        else:
+            result = await client.get(start, range_end=end)
+            self._copy.reset(result.kvs)
+            revision = result.header.revision
+        # The watch repeats the revision of the read. If it started at the next one, and a compaction ended
+        # there, some releases of etcd would drop a deletion without an error (etcd issue 19179).
+        watch = client.watch(
+            start, range_end=end, start_revision=revision, seen_revision=revision, resume=False
+        )
+        self._last_read = _LastRead(revision, connection, client.world.clock.monotonic() - started_at, watch)
+
+    def _drop_watch(self) -> None:
+        if self._last_read is not None:
+            self._last_read.watch.close_stream()
+            self._last_read = None
+
+    async def _wait_for_change(self, revision: int, connection: GrpcChannel) -> bool:
+        """Wait for a change after the read at ``revision``. Return whether events have made the copy current.
+
+        Revisions are comparable only on the same connection: another one may lead to a restored cluster.
+        """
+        assert self._last_read is not None
+        if not connection.usable:
+            return False
+        if not self._has_idle_task:
+            self._client.connector.tasks.start_soon(self._close_when_idle)
+            self._has_idle_task = True
+        while not self._has_new_events:
+            await self._apply_next_batch(self._last_read)
+        if isinstance(self._copy, _Reread):
+            return False
+        return await self._catch_up(self._last_read) and connection.usable
+
+    async def _apply_next_batch(self, read: _LastRead) -> None:
+        batch = await read.watch.receive()
+        events = [event for event in batch.events if event.kv.mod_revision > read.revision]
+        if events:
+            self._copy.apply(events)
+            self._has_new_events = True
+
+    async def _catch_up(self, read: _LastRead) -> bool:
+        """Apply the events up to the cluster's current revision. Return False if a read is the better way."""
+        start, _end = self._span
+        current = (await self._client.get(start, count_only=True)).header.revision
+        watch = read.watch
+        if watch.next_revision > current:
+            return True
+        # The later revisions may have changed only other keys, which no event would show.
+        if not read.connection.usable or not await self._may_request_progress(read.connection):
+            return False
+        await watch.request_progress()
+        # The limit ends a long backlog, and the wait for a proxy that ignores the request.
+        with self._client.world.clock.timeout(CATCH_UP_SECONDS + 2 * read.seconds):
+            while watch.next_revision <= current:
+                await self._apply_next_batch(read)
+        return watch.next_revision > current
+
+    async def _may_request_progress(self, connection: GrpcChannel) -> bool:
+        """Return whether the server of the current ``connection`` passes ``orders_requested_progress``."""
+        if self._progress_support is None or self._progress_support[0] is not connection:
+            try:
+                version = (await self._client.status()).version
+            except Rejected as error:
+                if is_transient(error):
+                    raise
+                version = ""  # some releases of etcd report their status only to the root role
+            self._progress_support = connection, orders_requested_progress(version)
+        return self._progress_support[1]
+
+    async def _close_when_idle(self) -> None:
+        """Close the stream of the watch once the reader takes no further step, as after a ``break``."""
+        while self._has_idle_task:
+            async with self._stepping:  # a step may wait for a change for days
+                step_count = self._step_count
+            await self._client.world.clock.sleep(IDLE_SECONDS)
+            self._has_idle_task = self._step_count != step_count
+        if self._last_read is not None:
+            self._last_read.watch.close_stream()
+
+
+class _Reread(LocalCopy[View]):
+    """A state that ``load`` reads after each change, and returns with its revision."""
+
+    loaded: View
+
+    def __init__(self, load: Callable[[], Awaitable[tuple[View, int]]]) -> None:
+        self.load = load
+        self._states: list[View] = []  # the visible one, if any
+
+    def reset(self, rows: object) -> None:
+        """Ignore the rows."""
+
+    def apply(self, events: object) -> None:
+        """Ignore the events."""
+
+    def commit(self) -> bool:
+        previous = self._states
+        self._states = [self.loaded]
+        return self._states != previous
+
+    def state(self) -> View:
+        return self._states[0]
 
 
 def is_transient(error: TercetError) -> bool:

@@ -17,6 +17,7 @@ from tercet.net.connections.backoff import Backoff
 
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import REVOKE_SECONDS, Lease, check_ttl, first_write, open_lease
+from ..local_copy import DictCopy
 from ..observe import Observer, is_transient
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch
@@ -107,20 +108,16 @@ class Registry(Generic[AnyStr]):
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        instances, _revision = await self._load_instances(serializable)
-        return instances
+        start, end = prefix_span(self._prefix)
+        result = await self._client.get(start, range_end=end, serializable=serializable)
+        return self._new_copy().dict_of(result.kvs)
 
     def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
         """Return an async iterator that yields ``instances()`` now and after every change."""
-        return Observer(self._client, prefix_span(self._prefix), self._load_instances)
+        return Observer(self._client, prefix_span(self._prefix), self._new_copy())
 
-    async def _load_instances(self, serializable: bool = False) -> tuple[dict[AnyStr, AnyStr], int]:
-        """Return the value of each instance by its name, and the revision of the read."""
-        start, end = prefix_span(self._prefix)
-        result = await self._client.get(start, range_end=end, serializable=serializable)
-        prefix_length = len(self._prefix)
-        instances = {self._read(row.key[prefix_length:]): self._read(row.value) for row in result.kvs}
-        return instances, result.header.revision
+    def _new_copy(self) -> DictCopy[AnyStr]:
+        return DictCopy(self._read, prefix_length=len(self._prefix))
 
 
 class Registration:
