@@ -34,10 +34,11 @@ from ..mvcc.chunks import (
     stored_chunks,
     values_in,
 )
+from ..mvcc.incremental import Steps
 from ..row_key import HASHED_PREFIX
 from ..v2.snapshot import saved_rows as saved_v2
 from ..wire.proto import kv_pb2
-from .bbolt import Batch, Sizes
+from .bbolt import Batch, BucketWriter
 from .schema import (
     BUILD,
     REVISION_KEY_BYTES,
@@ -197,9 +198,14 @@ class StoredKeys(BatchedEntries):
             return self._later_pass(self._first_pass_kinds)
         return (_batch_of(values_in(chunk.row), kinds) for chunk, kinds in self._first_pass())
 
-    def sizes(self) -> Iterator[Sizes]:
-        """Yield the sizes without decoding a value. This counts as the first pass."""
-        return (_sizes_of(chunk, kinds) for chunk, kinds in self._first_pass())
+    def add_to(self, writer: BucketWriter) -> Steps[None]:
+        """Give a writer that only counts pages the sizes, for which no value is decoded."""
+        if not writer.only_counts:
+            yield from super().add_to(writer)
+            return
+        for chunk, kinds in self._first_pass():
+            writer.add_sizes(*_sizes_of(chunk, kinds))
+            yield
 
     def _first_pass(self) -> Iterator[tuple[StoredChunk, bytearray]]:
         """Yield the chunks with the kind of each record, and remember the kinds."""
@@ -259,8 +265,8 @@ def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     return _without_skipped(keys, kinds), _without_skipped(values, kinds)
 
 
-def _sizes_of(chunk: StoredChunk, kinds: bytearray) -> Sizes:
-    """Return the sizes of the entries that ``_batch_of`` returns for a chunk."""
+def _sizes_of(chunk: StoredChunk, kinds: bytearray) -> tuple[list[int], list[int]]:
+    """Return the sizes of the keys and of the values that ``_batch_of`` returns for a chunk."""
     key_sizes = [REVISION_KEY_BYTES] * len(kinds)
     value_sizes = list(map(sub, chunk.value_ends, (0, *chunk.value_ends)))
     for position in _tombstones_in(kinds):

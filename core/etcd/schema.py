@@ -31,10 +31,11 @@ from ..data_format import (
     UnsupportedFormat,
     missing_format,
 )
+from ..mvcc.incremental import Steps
 from ..versions import read_version_rows, storage_version, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
 from ..wire.proto import rpc_pb2 as rpc
-from .bbolt import Batch, Bucket, DamagedDatabase, Sizes, sizes_of
+from .bbolt import Batch, Bucket, BucketWriter, DamagedDatabase
 
 #: All root buckets, in order.
 BUCKETS = (
@@ -78,9 +79,11 @@ class BatchedEntries(ABC):
     def batches(self) -> Iterator[Batch]:
         """Yield the entries in order. Producing one batch must take a bounded amount of work."""
 
-    def sizes(self) -> Iterator[Sizes]:
-        """Like ``batches``, but yield only the sizes of the entries."""
-        return map(sizes_of, self.batches())
+    def add_to(self, writer: BucketWriter) -> Steps[None]:
+        """Add the entries to a bucket, one batch per step."""
+        for keys, values in self.batches():
+            writer.add_all(keys, values)
+            yield
 
     def __call__(self) -> Iterator[tuple[bytes, bytes]]:
         for keys, values in self.batches():
@@ -95,9 +98,16 @@ class BucketEntries(BatchedEntries):
         self._appended = appended
 
     def batches(self) -> Iterator[Batch]:
-        if self._bucket is not None:
-            yield from self._bucket.batches()
+        for leaf in self._bucket.leaves() if self._bucket else ():
+            yield leaf.batch()
         yield self._appended
+
+    def add_to(self, writer: BucketWriter) -> Steps[None]:
+        """Add whole leaves, which spares packing their entries again."""
+        for leaf in self._bucket.leaves() if self._bucket else ():
+            writer.add_leaf(leaf)
+            yield
+        writer.add_all(*self._appended)
 
 
 class Versions(NamedTuple):

@@ -63,11 +63,7 @@ class Export:
     def measure(self) -> Steps[None]:
         """Compute the layout, a bounded number of entries per step. The caller must exhaust the generator."""
         writer = DatabaseWriter(only_counts=True)
-        for name, entries in self._buckets:
-            bucket = writer.bucket(name)
-            for sizes in _batched(entries).sizes():
-                bucket.add_sizes(*sizes)
-                yield
+        yield from _add_entries(writer, self._buckets)
         self._plan = writer.finish()
 
     @property
@@ -107,15 +103,15 @@ class Export:
         yield [digest.digest()]
 
 
-def database_writes(buckets: Sequence[tuple[bytes, Entries]], size: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the offsets and the data of a database without a hash, in pieces of about ``size`` bytes.
+def database_writes(buckets: Sequence[tuple[bytes, Entries]]) -> Iterator[tuple[int, bytes]]:
+    """Yield the offsets and the data of a database without a hash, in pieces of bounded size.
 
-    The head is the last piece. The file is not a valid database without it.
+    The head, at offset 0, is the last piece. The file is not a valid database without it.
     """
     writer = DatabaseWriter()
     offset = HEAD_BYTES
     for _ in _add_entries(writer, buckets):
-        if writer.pending_bytes >= size:
+        if writer.pending_bytes >= PAGE_BYTES:
             data = writer.take()
             yield offset, data
             offset += len(data)
@@ -127,10 +123,7 @@ def database_writes(buckets: Sequence[tuple[bytes, Entries]], size: int) -> Iter
 def _add_entries(writer: DatabaseWriter, buckets: Sequence[tuple[bytes, Entries]]) -> Steps[None]:
     """Add all entries to the writer, one batch per step."""
     for name, entries in buckets:
-        bucket = writer.bucket(name)
-        for keys, values in _batched(entries).batches():
-            bucket.add_all(keys, values)
-            yield
+        yield from _batched(entries).add_to(writer.bucket(name))
 
 
 def _split_into_chunks(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
@@ -256,7 +249,8 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
     is_live_by_key: dict[bytes, bool] = {}
     for name, bucket in database.buckets():
         checksum = google_crc32c.extend(checksum, name)
-        for keys, values in bucket.batches():
+        for leaf in bucket.leaves():
+            keys, values = leaf.batch()
             checksum = google_crc32c.extend(checksum, b"".join(map(add, keys, values)))
             if name == b"key" and keys:
                 revision = int.from_bytes(keys[-1][:8], "big", signed=True)

@@ -28,7 +28,8 @@ from ..config.member_config import MemberConfig, cluster_id, member_id
 from ..world import DiskFile, World
 from .url_compare import same_urls
 
-_READ_BYTES: Final = 1 << 20
+_READ_BYTES: Final = 256 << 10
+_SYNC_BYTES: Final = 8 << 20
 
 
 class RestoreError(Rejected):
@@ -206,15 +207,19 @@ async def _write_data_dir(
 
 
 async def _write_database(world: World, path: str, buckets: Sequence[tuple[bytes, Entries]]) -> None:
-    """Write etcd's database file. An ``OSError`` or a damaged source removes it again.
-
-    Each piece is synced, so the head, which makes the file valid, reaches the disk last.
-    """
+    """Write etcd's database file. An ``OSError`` or a damaged source removes it again."""
     file = world.disk.open(path, create=True)
     try:
-        for offset, data in database_writes(buckets, _READ_BYTES):
+        synced_offset = 0
+        for offset, data in database_writes(buckets):
+            # The head makes the file valid, so it must not reach the disk before the pages.
+            is_head = offset == 0
+            if is_head or offset - synced_offset >= _SYNC_BYTES:
+                await file.sync()
+                synced_offset = offset
             file.write_at(offset, data)
-            await file.sync()
+            await trio.lowlevel.checkpoint()
+        await file.sync()
     except (OSError, DamagedDatabase):
         world.disk.remove(path)  # on a full disk, give the space back
         raise

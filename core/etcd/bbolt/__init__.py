@@ -4,11 +4,11 @@ Supports only what snapshots need: no transactions and no free list. ``format`` 
 traverses a file of any size in little memory, and ``writer`` builds a file from sorted entries.
 """
 
-from .format import PAGE_BYTES, Batch, DamagedDatabase, Sizes
+from .format import PAGE_BYTES, Batch, DamagedDatabase
 from .reader import Bucket, Database, Read
-from .writer import HEAD_BYTES, BucketWriter, DatabaseWriter, encode_head, sizes_of
+from .writer import HEAD_BYTES, BucketWriter, DatabaseWriter, encode_head
 
 __all__ = [
     "HEAD_BYTES", "PAGE_BYTES", "Batch", "Bucket", "BucketWriter", "DamagedDatabase", "Database",
-    "DatabaseWriter", "Read", "Sizes", "encode_head", "sizes_of",
+    "DatabaseWriter", "Read", "encode_head",
 ]  # fmt: skip

@@ -16,6 +16,7 @@ page and a sequence number. Root page 0 means that a whole leaf page, with heade
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from struct import Struct as Layout
 from typing import Final, NamedTuple, TypeAlias
 
@@ -37,8 +38,6 @@ INLINE_BYTES_MAX: Final = PAGE_BYTES // 4  # a larger bucket gets separate pages
 
 #: The keys and the values of consecutive entries, as two sequences of equal length. Both may be empty.
 Batch: TypeAlias = tuple[Sequence[bytes], Sequence[bytes]]
-#: The sizes in bytes of the keys and of the values of a ``Batch``.
-Sizes: TypeAlias = tuple[Sequence[int], Sequence[int]]
 
 _MAGIC = 0xED0CDAED
 _VERSION = 2
@@ -61,6 +60,22 @@ class Meta(NamedTuple):
     root: int
     page_count: int
     transaction: int
+
+
+class Leaf(NamedTuple):
+    """A leaf page with its overflow pages, and its elements as columns of equal length."""
+
+    page: bytes
+    keys: list[bytes]
+    values: list[bytes]
+    bucket_flags: list[int]  # not 0 for a nested bucket
+
+    def batch(self) -> Batch:
+        """Return the elements that are not nested buckets."""
+        if not any(self.bucket_flags):
+            return self.keys, self.values
+        are_entries = [not flag for flag in self.bucket_flags]
+        return list(compress(self.keys, are_entries)), list(compress(self.values, are_entries))
 
 
 def _fnv(data: bytes) -> int:

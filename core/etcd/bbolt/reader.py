@@ -8,8 +8,8 @@ overlap, keys must ascend, and trees must be acyclic and of bounded depth. Any c
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, compress, pairwise, starmap
-from operator import lt, not_
+from itertools import chain, pairwise
+from operator import lt
 from typing import Protocol
 
 from .format import (
@@ -23,14 +23,13 @@ from .format import (
     META_BYTES,
     PAGE_HEADER,
     PAGE_HEADER_BYTES,
-    Batch,
     DamagedDatabase,
+    Leaf,
     Meta,
     decode_meta,
 )  # fmt: skip
 
 _DEPTH_MAX = 32  # enough for 2**32 pages with a fan-out of 2
-_BATCH_BYTES = 128 << 10  # a batch ends with the leaf that reaches this size
 _LIKELY_PAGE_SIZES = tuple(1 << power for power in range(9, 17))  # 512 bytes to 64 KiB
 
 
@@ -119,42 +118,24 @@ class Bucket:
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield keys and values in order, without nested buckets. May raise ``DamagedDatabase``."""
-        return chain.from_iterable(starmap(zip, self.batches()))
-
-    def batches(self) -> Iterator[Batch]:
-        """Like ``items``, but yield the entries of several leaves at a time."""
-        for elements in self._element_batches():
-            if any(elements.are_buckets):
-                are_entries = list(map(not_, elements.are_buckets))
-                yield list(compress(elements.keys, are_entries)), list(compress(elements.values, are_entries))
-            else:
-                yield elements.keys, elements.values
+        return chain.from_iterable(zip(*leaf.batch(), strict=True) for leaf in self.leaves())
 
     def entries(self) -> Iterator[tuple[bytes, bytes, bool]]:
         """Yield each element in order, with a flag that says whether it is a bucket."""
-        for elements in self._element_batches():
-            yield from zip(elements.keys, elements.values, map(bool, elements.are_buckets), strict=True)
+        for leaf in self.leaves():
+            yield from zip(leaf.keys, leaf.values, map(bool, leaf.bucket_flags), strict=True)
 
-    def _element_batches(self) -> Iterator[_Elements]:
-        """Yield all elements in batches of bounded size, after checking their order."""
-        leaves = self._leaves()
+    def leaves(self) -> Iterator[Leaf]:
+        """Yield the leaves from left to right, after checking their elements and the order of their keys."""
         last_key = b""  # bbolt has no empty key
-        while True:
-            elements = _Elements()
-            size = 0
-            for page in leaves:
-                elements.add_leaf(page)
-                size += len(page)
-                if size >= _BATCH_BYTES:
-                    break
-            if not size:
-                return
-            keys = [last_key, *elements.keys]
-            if not all(map(lt, keys, elements.keys)):
+        for page in self._leaf_pages():
+            leaf = _decode_leaf(page)
+            keys = [last_key, *leaf.keys]
+            if not all(map(lt, keys, leaf.keys)):
                 key = next(key for previous, key in pairwise(keys) if key <= previous)
                 raise DamagedDatabase(f"the key {key[:32].hex()} is out of order")
             last_key = keys[-1]
-            yield elements
+            yield leaf
 
     def last_key(self) -> bytes:
         """Return the greatest key, or b"" if there is none. It reads one page for each level of the tree."""
@@ -162,9 +143,7 @@ class Bucket:
         number = self._root_page
         for _ in range(_DEPTH_MAX):
             if _page_type(page) == LEAF:
-                elements = _Elements()
-                elements.add_leaf(page)
-                return max(elements.keys, default=b"")
+                return max(_decode_leaf(page).keys, default=b"")
             if _page_type(page) != BRANCH:
                 break
             number = _children(page, number)[-1]
@@ -183,7 +162,7 @@ class Bucket:
             raise DamagedDatabase(f"the bucket {name[:32]!r} has no page")
         return Bucket(self._database, 0, inline)
 
-    def _leaves(self) -> Iterator[bytes]:
+    def _leaf_pages(self) -> Iterator[bytes]:
         """Yield the leaf pages from left to right."""
         if not self._root_page:
             if _page_type(self._inline_page) != LEAF:
@@ -257,32 +236,23 @@ def _children(page: bytes, number: int) -> list[int]:
     return [child for _, _, child in BRANCH_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:end])]
 
 
-class _Elements:
-    """The elements of consecutive leaf pages, as columns of equal length."""
-
-    __slots__ = ("are_buckets", "keys", "values")
-
-    def __init__(self) -> None:
-        self.keys: list[bytes] = []
-        self.values: list[bytes] = []
-        self.are_buckets: list[int] = []  # not 0 for a nested bucket
-
-    def add_leaf(self, page: bytes) -> None:
-        """Append the elements of a leaf page. Raises ``DamagedDatabase``."""
-        keys = self.keys
-        values = self.values
-        are_buckets = self.are_buckets
-        end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES  # of the headers, then of each value
-        header_start = PAGE_HEADER_BYTES
-        for flags, key_offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[header_start:end]):
-            key_start = header_start + key_offset  # the offset is relative to the element's own header
-            if key_start < end:
-                raise DamagedDatabase("an element overlaps the data before it")
-            value_start = key_start + key_bytes
-            end = value_start + value_bytes
-            keys.append(page[key_start:value_start])
-            values.append(page[value_start:end])
-            are_buckets.append(flags & BUCKET_FLAG)
-            header_start += ELEMENT_BYTES
-        if end > len(page):
-            raise DamagedDatabase("an element lies outside of its page")
+def _decode_leaf(page: bytes) -> Leaf:
+    """Split a leaf page into its elements. Raises ``DamagedDatabase``."""
+    keys = []
+    values = []
+    bucket_flags = []
+    end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES  # of the headers, then of each value
+    header_start = PAGE_HEADER_BYTES
+    for flags, key_offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[header_start:end]):
+        key_start = header_start + key_offset  # the offset is relative to the element's own header
+        if key_start < end:
+            raise DamagedDatabase("an element overlaps the data before it")
+        value_start = key_start + key_bytes
+        end = value_start + value_bytes
+        keys.append(page[key_start:value_start])
+        values.append(page[value_start:end])
+        bucket_flags.append(flags & BUCKET_FLAG)
+        header_start += ELEMENT_BYTES
+    if end > len(page):
+        raise DamagedDatabase("an element lies outside of its page")
+    return Leaf(page, keys, values, bucket_flags)

@@ -4,8 +4,8 @@ The writer emits pages as they fill, so its memory use is one page per tree leve
 file, whose meta pages hold the root page and the file size and are known only at the end (``encode_head``).
 A caller that must send the head first computes it beforehand, from the sizes of the entries alone.
 
-The buckets come first, then the root page that lists them. Leaves are packed full, and a value that does not
-fit gets overflow pages. A small bucket is inlined in the root page, as in bbolt.
+The buckets come first, then the root page that lists them. New leaves are packed full, and a value that does
+not fit gets overflow pages. A small bucket is inlined in the root page, as in bbolt.
 """
 
 from __future__ import annotations
@@ -28,9 +28,8 @@ from .format import (
     PAGE_BYTES,
     PAGE_HEADER,
     PAGE_HEADER_BYTES,
-    Batch,
+    Leaf,
     Meta,
-    Sizes,
     encode_meta,
 )  # fmt: skip
 
@@ -47,12 +46,6 @@ def encode_head(meta: Meta) -> bytes:
     return (encode_meta(0, meta) + encode_meta(1, older_meta)).ljust(HEAD_BYTES, b"\0")
 
 
-def sizes_of(batch: Batch) -> Sizes:
-    """Return the sizes of a batch's keys and values."""
-    keys, values = batch
-    return list(map(len, keys)), list(map(len, values))
-
-
 class DatabaseWriter:
     """Writes the pages of one file that follow its head.
 
@@ -63,7 +56,8 @@ class DatabaseWriter:
     def __init__(self, *, only_counts: bool = False) -> None:
         self.only_counts = only_counts
         self._pending_pages: list[bytes] = []
-        self._pending_bytes = 0
+        #: The number of bytes that ``take`` would return.
+        self.pending_bytes = 0
         self._next_page = _FIRST_PAGE
         self._last_name: bytes | None = None
         self._open_bucket: BucketWriter | None = None
@@ -78,16 +72,11 @@ class DatabaseWriter:
         self._open_bucket = BucketWriter(self)
         return self._open_bucket
 
-    @property
-    def pending_bytes(self) -> int:
-        """The number of bytes that ``take`` would return."""
-        return self._pending_bytes
-
     def take(self) -> bytes:
         """Return the bytes produced since the last call."""
         data = b"".join(self._pending_pages)
         self._pending_pages.clear()
-        self._pending_bytes = 0
+        self.pending_bytes = 0
         return data
 
     def finish(self) -> Meta:
@@ -121,7 +110,7 @@ class DatabaseWriter:
         if not self.only_counts:
             header = PAGE_HEADER.pack(number, kind, count, page_count - 1)
             self._pending_pages.append(b"".join((header, *body, bytes(-size % PAGE_BYTES))))
-            self._pending_bytes += page_count * PAGE_BYTES
+            self.pending_bytes += page_count * PAGE_BYTES
         return number
 
 
@@ -148,15 +137,32 @@ class BucketWriter:
         if not all(map(lt, (self._last_key, *keys), keys)):
             raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
         self._last_key = keys[-1]
-        if not self._database.only_counts:
+        if not self.only_counts:
             data = [b""] * (2 * len(keys))
             data[::2] = keys
             data[1::2] = values
             self._data += data
-        self.add_sizes(*sizes_of((keys, values)))
+        self.add_sizes(list(map(len, keys)), list(map(len, values)))
+
+    def add_leaf(self, leaf: Leaf) -> None:
+        """Like ``add_all`` for the entries of another file's leaf. One that fits a page is copied whole."""
+        keys = leaf.keys
+        is_copyable = len(leaf.page) == PAGE_BYTES and not any(leaf.bucket_flags)
+        if not (is_copyable and keys and keys[0] > self._last_key):
+            self.add_all(*leaf.batch())
+            return
+        self._flush_open_leaf()
+        self._last_key = keys[-1]
+        body = [leaf.page[PAGE_HEADER_BYTES:]]
+        self._add_child(0, keys[0], self._database.append_page(LEAF, len(keys), PAGE_BYTES, body))
+
+    @property
+    def only_counts(self) -> bool:
+        """Whether ``add_sizes`` may replace ``add_all``."""
+        return self._database.only_counts
 
     def add_sizes(self, key_sizes: Sequence[int], value_sizes: Sequence[int]) -> None:
-        """Like ``add_all`` for entries of these sizes in bytes, if the database only counts its pages."""
+        """Like ``add_all`` for entries of these sizes in bytes, with ``only_counts``."""
         self._key_sizes += key_sizes
         self._value_sizes += value_sizes
         data_sizes = map(add, self._key_sizes, self._value_sizes)
@@ -169,7 +175,7 @@ class BucketWriter:
                 break
             self._flush_leaf(begin, end, bytes_before[end] - bytes_before[begin])
             begin = end
-        del self._key_sizes[:begin], self._value_sizes[:begin], self._data[: 2 * begin]
+        self._drop(begin)
 
     def inline(self) -> bytes | None:
         """Return the inline encoding of the bucket, or None if it is too large."""
@@ -178,15 +184,13 @@ class BucketWriter:
         if self._levels or PAGE_HEADER_BYTES + body_bytes > INLINE_BYTES_MAX:
             return None
         head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, count, 0)
-        return head + (
-            bytes(body_bytes) if self._database.only_counts else b"".join(self._leaf_body(0, count))
-        )
+        return head + (bytes(body_bytes) if self.only_counts else b"".join(self._leaf_body(0, count)))
 
     def close(self) -> int:
         """Write the remaining pages and return the root page number."""
         if not self._levels:
             return self._append_leaf(0, len(self._key_sizes), self._open_leaf_bytes())
-        self._flush_leaf(0, len(self._key_sizes), self._open_leaf_bytes())
+        self._flush_open_leaf()
         # Write the incomplete branches from the bottom up. Writing the top one appends a level to the list.
         for height, level in enumerate(self._levels):
             is_top = height == len(self._levels) - 1
@@ -198,14 +202,23 @@ class BucketWriter:
     def _open_leaf_bytes(self) -> int:
         return len(self._key_sizes) * ELEMENT_BYTES + sum(self._key_sizes) + sum(self._value_sizes)
 
+    def _flush_open_leaf(self) -> None:
+        if count := len(self._key_sizes):
+            self._flush_leaf(0, count, self._open_leaf_bytes())
+            self._drop(count)
+
+    def _drop(self, count: int) -> None:
+        """Forget the first pending elements, which are in a page now."""
+        del self._key_sizes[:count], self._value_sizes[:count], self._data[: 2 * count]
+
     def _flush_leaf(self, begin: int, end: int, body_bytes: int) -> None:
         """Write the pending elements from ``begin`` to ``end`` as a leaf, and add it to its parent."""
         # Only the size of a key affects the layout.
-        first_key = bytes(self._key_sizes[begin]) if self._database.only_counts else self._data[2 * begin]
+        first_key = bytes(self._key_sizes[begin]) if self.only_counts else self._data[2 * begin]
         self._add_child(0, first_key, self._append_leaf(begin, end, body_bytes))
 
     def _append_leaf(self, begin: int, end: int, body_bytes: int) -> int:
-        body = () if self._database.only_counts else self._leaf_body(begin, end)
+        body = () if self.only_counts else self._leaf_body(begin, end)
         return self._database.append_page(LEAF, end - begin, PAGE_HEADER_BYTES + body_bytes, body)
 
     def _leaf_body(self, begin: int, end: int) -> list[bytes]:

@@ -34,7 +34,6 @@ from .data_dir import check_data_format, in_use, is_open
 from .errors import ERROR, Failure
 from .output import write_error
 
-_CHUNK_BYTES: Final = 1 << 20
 #: LMDB's magic number, which follows the 16-byte header of the first page.
 _LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, "little")
 _LMDB_HEADER_BYTES: Final = 16
@@ -118,7 +117,7 @@ def _export_writes(path: str, allow_damaged: bool, directory: str | None) -> Ite
     """Yield the ``database_writes`` of a backend. Raises ``Failure`` if it is empty or unreadable."""
     try:
         with _salvaged(path, directory) if allow_damaged else _verified(path) as backend:
-            yield from database_writes(_buckets_of(backend, path), _CHUNK_BYTES)
+            yield from database_writes(_buckets_of(backend, path))
     except Corruption as problem:
         advice = "Restore with --skip-hash-check to salvage the readable data and list the affected keys"
         if allow_damaged:

@@ -15,7 +15,6 @@ from tercet.core.etcd.bbolt import (
     DatabaseWriter,
     Read,
     encode_head,
-    sizes_of,
 )
 from tercet.core.etcd.bbolt.format import META_BYTES, Meta, decode_meta, encode_meta
 
@@ -34,7 +33,7 @@ def write(content: Content) -> bytes:
         keys = sorted(content[name])
         for key in keys:
             bucket.add_all([key], [content[name][key]])
-        counter.bucket(name).add_sizes(*sizes_of((keys, [content[name][key] for key in keys])))
+        counter.bucket(name).add_sizes(list(map(len, keys)), [len(content[name][key]) for key in keys])
     meta = writer.finish()
     assert counter.finish() == meta
     return encode_head(meta) + writer.take()
@@ -92,7 +91,7 @@ def test_writer_buffers_one_page_per_level() -> None:
         bucket.add_all([n.to_bytes(8, "big")], [b"x" * 100])
     assert len(bucket._key_sizes) < 60
     assert [len(level.elements) for level in bucket._levels] < [200] * 3
-    assert writer.pending_bytes == 0
+    assert not writer.take()
 
 
 def test_entries_and_buckets_must_ascend() -> None:
@@ -151,6 +150,39 @@ def test_nested_bucket_is_not_an_entry() -> None:
     data = bytearray(write({b"key": {b"a": b"1" * 600, b"b": b"2" * 600, b"c": b"3"}}))
     data[4 * PAGE_BYTES + 32] = 1  # the flags of the second element
     assert read(bytes(data)) == {b"key": {b"a": b"1" * 600, b"c": b"3"}}
+    assert b"2" * 600 not in copy(bytes(data))  # its root page would be wrong in the copy
+
+
+def copy(data: bytes, appended: bytes = b"") -> bytes:
+    """Copy the leaves of each bucket, and append an entry with a key that is not empty."""
+    writer = DatabaseWriter()
+    for name, source in Database(reading(data), len(data)).buckets():
+        bucket = writer.bucket(name)
+        for leaf in source.leaves():
+            bucket.add_leaf(leaf)
+        if appended:
+            bucket.add_all([appended], [b""])
+    return encode_head(writer.finish()) + writer.take()
+
+
+@given(st.dictionaries(keys, small | large, max_size=4))
+@example({b"mixed": {b"%03d" % n: bytes(9000 if n % 50 == 20 else 200) for n in range(200)}})
+@settings(max_examples=60, deadline=None)
+def test_copied_leaves_and_added_entries_form_one_tree(content: Content) -> None:
+    data = write(content)
+    assert copy(data) == data
+    last = b"\xff" * 41
+    assert read(copy(data, last)) == {name: {**entries, last: b""} for name, entries in content.items()}
+
+
+def test_copied_leaf_must_follow_the_earlier_keys() -> None:
+    data = write({b"key": {b"a": bytes(2000)}})
+    [(_, source)] = Database(reading(data), len(data)).buckets()
+    [leaf] = source.leaves()
+    bucket = DatabaseWriter().bucket(b"key")
+    bucket.add_leaf(leaf)
+    with pytest.raises(ValueError, match="must ascend"):
+        bucket.add_leaf(leaf)
 
 
 @pytest.mark.parametrize(
@@ -173,10 +205,9 @@ def test_invalid_field_of_a_leaf_is_detected(offset: int, number: int, problem: 
         read(bytes(data))
 
 
-def test_key_out_of_order_is_detected_at_the_start_of_every_leaf() -> None:
-    """Some of the leaves start a batch of the reader."""
-    data = write({b"key": {b"key-%03d" % n: b"v" * 2000 for n in range(150)}})
-    for n in range(1, 150):
+def test_key_out_of_order_is_detected_within_and_between_leaves() -> None:
+    data = write({b"key": {b"key-%03d" % n: b"v" * 2000 for n in range(6)}})
+    for n in range(1, 6):
         with pytest.raises(DamagedDatabase, match="out of order"):
             read(data.replace(b"key-%03dv" % n, b"key-%03dv" % (n - 1)))
 

@@ -9,7 +9,7 @@ import pytest
 
 from tercet.core.auth.values import Role, User, encode_role, encode_user
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_machine
-from tercet.core.etcd.bbolt import DamagedDatabase, sizes_of
+from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.schema import EtcdState, StoredAuth, StoredLease
@@ -17,7 +17,7 @@ from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
 from tercet.core.members import MemberView
 from tercet.core.mvcc.chunks import data_in
-from tercet.core.mvcc.record import Record, make_record
+from tercet.core.mvcc.record import Record, make_record, make_tombstone
 
 from tests.support.core.etcd.snapshots import FULL, history, key_entries, load, plain, save
 
@@ -132,9 +132,7 @@ def test_compaction_between_passes_does_not_change_export() -> None:
     machine.store.compact(100)
     while not machine.store.purge(1000):
         pass
-    sizes = list(keys.sizes())
     first = list(keys())
-    assert sizes == list(map(sizes_of, keys.batches()))
     machine.store.compact(250)
     while not machine.store.purge(1000):
         pass
@@ -149,6 +147,20 @@ def test_restore_rejects_invalid_state(lease: StoredLease) -> None:
     data = save(EtcdState(leases=(lease,)), ())
     with pytest.raises(DamagedDatabase, match="contains invalid state"):
         restored(data)
+
+
+def test_measured_layout_is_exact_around_a_full_page() -> None:
+    """The sizes, which are computed without the values, count a tombstone and omit a compacted record."""
+    state = msgspec.structs.replace(EtcdState(), compacted=3)
+    for size in range(3850, 4000):
+        records = [
+            make_record(b"a", 2, 2, 0, 1, b"old", 0),
+            make_record(b"a", 2, 3, 0, 2, bytes(size), 0),
+            make_record(b"b", 4, 4, 0, 1, b"", 0),
+            make_tombstone(b"b", 5, 0),
+        ]
+        table = restored(save(state, records))
+        assert load(export(table, machine_in(table)))[1] == records[1:]
 
 
 def test_tombstone_keys_have_a_suffix() -> None:

@@ -72,7 +72,7 @@ def test_single_pass_writes_the_same_database_which_is_invalid_until_the_end() -
     records = history(3000)
     buckets = encode_state(FULL, partial(next, iter([key_entries(records)])))  # a second call fails
     file = io.BytesIO()
-    for offset, data in database_writes(buckets, 50_000):
+    for offset, data in database_writes(buckets):
         with pytest.raises(DamagedDatabase):
             load(file.getvalue())
         file.seek(offset)
