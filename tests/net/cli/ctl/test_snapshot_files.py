@@ -10,6 +10,7 @@ import pytest
 
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.command import Command, encode_command
+from tercet.core.etcd.bbolt import HEAD_BYTES
 from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.schema import EtcdState, encode_revision, encode_state
 from tercet.core.etcd.snapshot import Export
@@ -108,6 +109,24 @@ def test_restore_of_a_file_with_a_damaged_late_page_leaves_nothing(
     assert run_program(ETCDUTL, ["snapshot", "restore", "a.db", *flags.split()], {}) == 1
     assert problem in capfd.readouterr().err
     assert sorted(path.name for path in here.iterdir()) == ["a.db", "folder", "junk"]
+
+
+def test_restored_database_is_valid_only_once_its_pages_are_durable(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """etcd does not know the mark of an unfinished restore, so the file itself must not look complete."""
+    synced: list[bytes] = []
+    sync = RealFile.sync
+
+    async def record_sync(file: RealFile) -> None:
+        await sync(file)
+        synced.append(file.read_at(0, file.size()))
+
+    monkeypatch.setattr(RealFile, "sync", record_sync)
+    (here / "a.db").write_bytes(save(EtcdState(), history(100)))
+    assert run_program(ETCDUTL, ["snapshot", "restore", "a.db"], {}) == 0
+    complete = (here / "default.etcd/member/snap/db").read_bytes()
+    assert synced == [bytes(HEAD_BYTES) + complete[HEAD_BYTES:], complete]
 
 
 @pytest.mark.parametrize("command", ["snapshot status", "hashkv"])
