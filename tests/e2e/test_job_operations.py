@@ -84,6 +84,7 @@ def test_bulk_actions_change_only_the_selected_jobs(cluster: Cluster) -> None:
     for selection, message in {
         "": "and keys, --state or --group",
         "--group ''": "--group is empty",
+        "--group \udc80": "not valid UTF-8",
         "1 --group ann": "either keys or --group",
         "--state done": "unknown job state",
         "1 --state ready": "no longer ready",

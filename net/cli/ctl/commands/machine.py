@@ -183,7 +183,10 @@ def selected_group(context: Context) -> str:
     # An unset variable in a script must not select the whole table.
     is_empty = "group" in context.given and not context.text("group")
     context.require(not is_empty, "--group is empty: name a group, or omit the flag for the whole table")
-    return context.text("group")
+    group = context.text("group")
+    is_valid = group.encode(errors="replace").decode() == group
+    context.require(is_valid, f"--group is not valid UTF-8: {group!r}")
+    return group
 
 
 def _inspect_job_table(context: Context, command: str, **selection: Any) -> rpc.InspectResponse:

@@ -19,7 +19,7 @@ from ..errors import ERROR, INTERRUPTED, Failure
 from ..output import write
 from .call import parse_argument
 from .machine import is_json, selected_group
-from .machine_lifecycle import _check_format_and_settings, _error_message, _print_result, _progress_bar
+from .machine_output import check_format_and_settings, error_message, print_result, progress_bar
 
 _Action: TypeAlias = Literal["retry", "fail", "delete"]
 
@@ -52,7 +52,7 @@ def _change_jobs(context: Context, action: _Action) -> None:
         f"machine {action}-job needs NAME FIELD, and keys, --state or --group; 'machine jobs' lists the jobs",
     )
     context.require(not (has_keys and group), "pass either keys or --group")
-    _check_format_and_settings(context)
+    check_format_and_settings(context)
     if has_keys:
         _change_given_jobs(context, action)
     else:
@@ -85,13 +85,13 @@ def _change_selected_jobs(context: Context, action: _Action) -> None:
         so_far = f"{_RESULTS[action]}: at least {progress['changed']} of {progress['total']} jobs"
         return Failure(status, f"{reason}\n{so_far}. Run the command again for the others.")
 
-    with _progress_bar() as show, BlockingClient(context.settings()) as client:
+    with progress_bar() as show, BlockingClient(context.settings()) as client:
         try:
             while progress.get("phase") != "done":
                 progress = _run_step(context, client, action, progress)
                 show(progress["phase"], progress["changed"], progress["total"])
         except TercetError as error:
-            raise stopped(ERROR, _error_message(error)) from None
+            raise stopped(ERROR, error_message(error)) from None
         except KeyboardInterrupt:
             raise stopped(INTERRUPTED, "interrupted") from None
 
@@ -103,7 +103,7 @@ def _change_selected_jobs(context: Context, action: _Action) -> None:
     if progress["damaged"]:
         reason = f"the rows of {progress['damaged']} jobs are damaged, such as {progress['error']}"
         raise Failure(ERROR, "\n".join([reason, *lines]))
-    _print_result(context, {"changed": changed, "skipped": skipped}, *lines)
+    print_result(context, {"changed": changed, "skipped": skipped}, *lines)
 
 
 def _run_step(

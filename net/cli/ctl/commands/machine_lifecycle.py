@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
-import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, TextIO, TypeAlias
-
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from typing import Final, TextIO
 
 from tercet.core.errors import TercetError, Unavailable
 from tercet.core.rpc_errors import RpcError, Status
@@ -25,14 +20,13 @@ from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReade
 from tercet.net.statemachine.admin.lifecycle import ROWS_MAX, SUPERSEDED
 
 from ..blocking_client import BlockingClient
-from ..calls import report_error
 from ..connect import connect
 from ..context import Context
 from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, IO, Failure
 from ..files import reason
-from ..output import write, write_error
+from ..output import write_error
 from ..settings import Settings
-from .machine import is_json
+from .machine_output import ShowProgress, check_format_and_settings, error_message, print_result, progress_bar
 
 #: For how long a command that has started repeats a failing request, for example during an election.
 RETRY_SECONDS: Final = 30.0  # Fixed: it ends no attempt, and each attempt has --command-timeout.
@@ -41,46 +35,9 @@ _PART_BYTES_MAX: Final = 256 << 10
 #: Every command calls this first, so that it gives up on an unreachable cluster after ``--command-timeout``.
 _LIST: Final = "/tercetpb.Machines/List"
 
-#: Updates the progress bar. The arguments are the activity, the finished rows and the total rows.
-_ShowProgress: TypeAlias = Callable[[str, int, int], None]
-
-
-@contextmanager
-def _progress_bar() -> Iterator[_ShowProgress]:
-    """Draw a bar on standard error if that is a terminal. Meanwhile, SIGINT raises instead of exiting."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-    is_terminal = sys.stderr is not None and sys.stderr.isatty()
-    with Progress(*columns, console=Console(stderr=True), transient=True, disable=not is_terminal) as bar:
-        task = bar.add_task("connecting", total=None)
-
-        def show(activity: str, done: int, total: int) -> None:
-            if activity != bar.tasks[0].description:
-                bar.reset(task, description=activity)
-            bar.update(task, completed=done, total=total)
-
-        try:
-            yield show
-        except* KeyboardInterrupt:
-            raise Failure(INTERRUPTED, "interrupted; nothing was changed") from None
-
-
-def _check_format_and_settings(context: Context) -> None:
-    """Reject an unsupported output format, and prompt for any password, before a progress bar appears."""
-    is_json(context)
-    context.settings()
-
-
-def _print_result(context: Context, document: dict[str, object], *lines: str) -> None:
-    """Print ``document`` with ``-w json``, and otherwise ``lines``."""
-    text = json.dumps(document, separators=(",", ":")) if is_json(context) else "\n".join(lines)
-    write(text + "\n")
-
 
 def _error_message(error: TercetError) -> str:
-    if isinstance(error, DamagedExport):
-        return str(error)
-    return error.message if isinstance(error, RpcError) else report_error(error)
+    return str(error) if isinstance(error, DamagedExport) else error_message(error)
 
 
 # ---- export
@@ -90,13 +47,13 @@ def export(context: Context) -> None:
     """Run ``machine export NAME FILE``."""
     context.require(len(context.arguments) == 2, "machine export needs NAME and FILE")
     name, path = context.arguments
-    _check_format_and_settings(context)
-    with _progress_bar() as show:
+    check_format_and_settings(context)
+    with progress_bar() as show:
         rows = context.run(_export, context.settings(), name, path, show)
-    _print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
+    print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
 
 
-async def _export(settings: Settings, name: str, path: str, show: _ShowProgress) -> int:
+async def _export(settings: Settings, name: str, path: str, show: ShowProgress) -> int:
     """Stream the state of ``name`` into a file, which appears only once complete. Return its row count."""
     file = PartFile(path)
     writer = ExportWriter(name)
@@ -126,7 +83,7 @@ async def _export(settings: Settings, name: str, path: str, show: _ShowProgress)
 class _Operation:
     """Sends the requests of one operation. All of them are safe to repeat."""
 
-    def __init__(self, client: BlockingClient, request: rpc.ManageRequest, show: _ShowProgress) -> None:
+    def __init__(self, client: BlockingClient, request: rpc.ManageRequest, show: ShowProgress) -> None:
         self.request = request
         self._client = client
         self._show = show
@@ -175,7 +132,7 @@ def _is_transient(error: TercetError) -> bool:
 
 @contextmanager
 def _operation(
-    context: Context, request: rpc.ManageRequest, show: _ShowProgress, advice: str
+    context: Context, request: rpc.ManageRequest, show: ShowProgress, advice: str
 ) -> Iterator[_Operation]:
     """Yield an operation. If it may be left unfinished, the error ends with ``advice``."""
     with BlockingClient(context.settings()) as client:
@@ -202,10 +159,10 @@ def import_(context: Context) -> None:
     """Run ``machine import FILE [NAME]``."""
     context.require(len(context.arguments) in (1, 2), "machine import needs FILE [NAME]")
     path = context.arguments[0]
-    _check_format_and_settings(context)
+    check_format_and_settings(context)
     advice = "Nothing was changed"
     try:
-        with open_text(path) as file, _progress_bar() as show:
+        with open_text(path) as file, progress_bar() as show:
             if not os.path.isfile(path):
                 raise UnusableFile("an import reads its input twice, so save the pipe's data in a file first")
             request = _verify(file, show)
@@ -225,12 +182,12 @@ def import_(context: Context) -> None:
     except OSError as problem:
         raise Failure(IO, f"read {path}: {reason(problem)}") from None
     text = f"Imported {name} from {path} (rows: {request.row_count})"
-    _print_result(
+    print_result(
         context, {"machine": name, "rows": request.row_count}, text, *_missing_class_note(name, response)
     )
 
 
-def _verify(file: TextIO, show: _ShowProgress) -> rpc.ManageRequest:
+def _verify(file: TextIO, show: ShowProgress) -> rpc.ManageRequest:
     """Read the whole file, and return the request that starts its import. Raises ``DamagedExport``."""
     reader = ExportReader(file)
     size = 0
@@ -249,7 +206,7 @@ def _verify(file: TextIO, show: _ShowProgress) -> rpc.ManageRequest:
     )
 
 
-def _send_rows(operation: _Operation, reader: ExportReader, show: _ShowProgress) -> rpc.ManageResponse:
+def _send_rows(operation: _Operation, reader: ExportReader, show: ShowProgress) -> rpc.ManageResponse:
     """Send the rows that the leader has not stored yet, in bounded requests. Return the last response."""
     request = operation.request
     part_bytes = 0
@@ -279,7 +236,7 @@ def rename(context: Context) -> None:
     """Run ``machine rename OLD NEW``."""
     context.require(len(context.arguments) == 2, "machine rename needs the OLD and the NEW name")
     old, new = context.arguments
-    _check_format_and_settings(context)
+    check_format_and_settings(context)
     request = rpc.ManageRequest(
         kind=rpc.ManageRequest.RENAME, machine=new, source=old, replace=context.flag("replace")
     )
@@ -287,9 +244,9 @@ def rename(context: Context) -> None:
         "If the renaming has started, the cluster finishes it by itself. Check with: "
         f"tercetctl machine show {new}. To undo it afterwards: tercetctl machine rename {new} {old}"
     )
-    with _progress_bar() as show, _operation(context, request, show, advice) as operation:
+    with progress_bar() as show, _operation(context, request, show, advice) as operation:
         response = operation.wait(until_done=True)
-    _print_result(
+    print_result(
         context, {"machine": new, "former_name": old}, f"Renamed {old} to {new}",
         *_missing_class_note(new, response),
         f"Clients and subscribers must use the new name. Permissions on machine/{old}/ were not changed: "
@@ -301,7 +258,7 @@ def delete(context: Context) -> None:
     """Run ``machine delete NAME``."""
     context.require(len(context.arguments) == 1, "machine delete needs NAME")
     name = context.arguments[0]
-    _check_format_and_settings(context)
+    check_format_and_settings(context)
     if not context.flag("yes"):
         _confirm(name)
     request = rpc.ManageRequest(kind=rpc.ManageRequest.DELETE, machine=name)
@@ -309,7 +266,7 @@ def delete(context: Context) -> None:
         "If the deletion has started, the cluster finishes it by itself. "
         f"Check with: tercetctl machine show {name}"
     )
-    with _progress_bar() as show, _operation(context, request, show, advice) as operation:
+    with progress_bar() as show, _operation(context, request, show, advice) as operation:
         response = operation.wait(until_done=True)
     members = [f"{member_id:x}" for member_id in response.members]
     lines = [f"Deleted {name}"]
@@ -319,7 +276,7 @@ def delete(context: Context) -> None:
             "again with its initial values. To remove it for good, restart those members without its "
             "--machine flag, and delete it again."
         )
-    _print_result(context, {"machine": name, "members_with_class": members}, *lines)
+    print_result(context, {"machine": name, "members_with_class": members}, *lines)
 
 
 def _confirm(name: str) -> None:
