@@ -1,7 +1,7 @@
 """``BatchedIterator``, the base of the iterators that receive many items in one response.
 
 The received items wait in one queue, whatever the interface. A Trio task takes them after a checkpoint. An
-asyncio task or a thread takes them in its own thread (``bridges.item_buffer``). So an item is delivered
+asyncio task or a thread takes them in its own thread (``item_buffer``). So an item is delivered
 exactly when it leaves the queue, and a position can be derived from the items that remain.
 """
 

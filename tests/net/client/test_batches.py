@@ -14,7 +14,7 @@ import pytest
 import tercet
 from tercet.net.client import state_machines
 from tercet.net.client.batches import BatchedIterator
-from tercet.net.client.bridges.item_buffer import ItemBuffer
+from tercet.net.client.item_buffer import ItemBuffer
 
 COUNT = 100
 
@@ -51,7 +51,7 @@ everywhere = pytest.mark.parametrize("interface", ["trio", "asyncio", "blocking"
 
 
 def index_of(item: Any) -> int:
-    return int(item.value if isinstance(item, tercet.Event) else item[1].item)
+    return int(item[1].item if isinstance(item, tuple) else item.value)
 
 
 async def step(items: Any) -> Any:
@@ -241,9 +241,9 @@ def test_closed_watch_is_established_again_before_it_continues(interface: str) -
         async with entered(interface, ITERATORS["watch"](db)) as events:
             await step(events)
         stream = on_trio(events)
-        assert stream._watch._call is None
+        call_while_closed = stream._watch._call
         assert index_of(await step(events)) == 1
-        assert stream._watch._call is not None
+        assert call_while_closed is None and stream._watch._call is not None
         await result_of(db.put("k/last", str(COUNT)))
         assert [index_of(await step(events)) for _ in range(2, COUNT + 1)] == list(range(2, COUNT + 1))
 

@@ -198,7 +198,7 @@ async def test_tasks_that_share_an_iterator_get_each_item_once(service: Any, _: 
 
 def test_threads_that_share_an_iterator_get_each_item_once() -> None:
     with blocking_service() as service, ThreadPoolExecutor(4) as threads:
-        shares = list(threads.map(list, [service.numbers(100 * BATCH)] * 4))
+        shares: list[list[int]] = list(threads.map(list, [service.numbers(100 * BATCH)] * 4))
     assert sorted(chain(*shares)) == list(range(100 * BATCH))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from ..batches import BatchedIterator
+from .batches import BatchedIterator
 
 
 class _SingleItems(BatchedIterator[Any]):
