@@ -16,7 +16,7 @@ from .goflags.go_format import quoted
 _SCHEME: Final = re.compile(r"[a-zA-Z][a-zA-Z0-9+.-]*:")
 _COLON_IN_FIRST_SEGMENT: Final = re.compile(r"[^/?#]*:")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f]")
-_INVALID_HOST_CHARACTER: Final = re.compile(r"[^\w.~!$&'()*+,;=:\[\]<>\"%\x80-\U0010ffff-]")
+_INVALID_HOST_CHARACTER: Final = re.compile(r"[\x00-\x20#/?@\\^`{|}\x7f]")
 _INVALID_ESCAPE: Final = re.compile(r"%(?!25|[89a-fA-F][0-9a-fA-F]).{0,2}")
 _HOST_AND_PORT: Final = re.compile(r"(?:[^:\[\]]*|\[[^\[\]]*\]):(?P<port>[0-9]+)")
 _SECOND_URL: Final = re.compile(r"[\s;]\w+://")

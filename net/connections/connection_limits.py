@@ -9,9 +9,9 @@ one from the host with the most.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 import trio
 
 from ..common.work import WorkReport
@@ -25,8 +25,7 @@ PEERS_MAX: Final = 256
 SCRAPERS_MAX: Final = 64
 
 
-@dataclass(frozen=True, slots=True)
-class FdBudget:
+class FdBudget(msgspec.Struct, frozen=True):
     """The maximum number of concurrent connections of each type."""
 
     clients: int

@@ -13,7 +13,6 @@ from ..tls.revocation import check_revoked
 from ..tls.settings import ClientTls, TlsError, uses_tls
 from ..tls.verify import CertificateRejected, check_allowed
 from ..world import Connection, Listener, World
-from .http_client import open_tunnel
 
 
 async def listen(world: World, address: Address) -> Listener:
@@ -97,6 +96,8 @@ class Dialer:
         try:
             with world.clock.timeout(timeout):
                 if self._proxy:
+                    from .http_client import open_tunnel  # lazy: clients have no proxy, and need no h11
+
                     await open_tunnel(transport, address.authority)
                 return await self._handshake(transport, address)
             raise TimeoutError(errno.ETIMEDOUT, "timed out")

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..client.rpc import open_client
-from ..client.rpc.connection import KeepaliveParams
 from ..config.member_config import MemberConfig, member_id
 from ..world import World
 from .discovery_base import DiscoveryBackend, DiscoveryState
 from .discovery_srv import DiscoveryFailed
 from .discovery_v2 import V2Discovery
-from .discovery_v3 import V3Discovery
 
 
 class ClusterFull(DiscoveryFailed):
@@ -45,6 +42,11 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
 
 async def _join_v3_discovery(world: World, config: MemberConfig) -> MemberConfig:
     """Connect to the cluster at ``--discovery-endpoints``, and run ``_register_and_wait`` there."""
+    # Lazy: a member needs the gRPC client only here, before its first start.
+    from ..client.rpc import open_client
+    from ..client.rpc.connection import KeepaliveParams
+    from .discovery_v3 import V3Discovery
+
     keepalive = KeepaliveParams(wait_for_settings=True)  # so that an error names a rejected certificate
     async with open_client(
         world,

@@ -28,9 +28,10 @@ from .cgroup import has_free_memory
 from .disk import working_directory
 from .log_file import RealLogFile
 from .own_user import admit_only_own_user
+from .probe import Failpoint
 from .user_code import WALL_FACTOR, ThreadedUserCode
 from .watchdog import Watchdog
-from .world import Failpoint, real_world
+from .world import real_world
 
 LOGGER = logging.getLogger("tercet.member")
 _BLOCKED_SECONDS_MIN = 2.0  # Fixed: time on this host's CPU.

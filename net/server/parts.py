@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from ..replica.peer_calls import PeerCalls
 from ..replica.replica import Replica
@@ -12,8 +13,7 @@ from ..storage.committer import Committer
 from ..telemetry.flight_recorder import FlightRecorder
 
 
-@dataclass(frozen=True, slots=True)
-class MemberParts:
+class MemberParts(msgspec.Struct, frozen=True):
     """Complete at construction: no component fills in an attribute of another."""
 
     replica: Replica

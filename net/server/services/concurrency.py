@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any, TypeAlias
 
+import msgspec
 import trio
 from google.protobuf.message import Message
 
@@ -53,8 +53,7 @@ _LEADER_KV_TAG = b"\x12"  # the field ``kv`` of a ``LeaderResponse``
 Handler: TypeAlias = Callable[[Any, Any, Caller], Awaitable[Reply | Message]]
 
 
-@dataclass(frozen=True, slots=True)
-class Waiter:
+class Waiter(msgspec.Struct, frozen=True):
     """One contender's position in the queue."""
 
     prefix: bytes

@@ -11,9 +11,10 @@ Source of the rules: etcd 3.7, its advisory GHSA-q8m4-xhhv-38mg, and its pull re
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final, TypeVar
+
+import msgspec
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -60,8 +61,7 @@ class Kind(Enum):
     CALLBACK = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Rule:
+class Rule(msgspec.Struct, frozen=True):
     """How one method is served."""
 
     kind: Kind

@@ -17,7 +17,8 @@ from tercet.net.config.member_config import MemberConfig, ProxyMode
 from tercet.net.connections.connection_limits import RESERVED_DESCRIPTORS
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import Response, http_request
-from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
+from tercet.net.proxies.v2.mode import starts_as_proxy
+from tercet.net.proxies.v2.server import run_proxy
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tercet.net.real import world as real
+from tercet.net.real.probe import RealProbe
+from tercet.net.real.world import real_world
 from tercet.net.telemetry import log_queue
 from tercet.net.telemetry.log_queue import flush_logs
 
@@ -26,10 +27,10 @@ def test_blocked_output_drops_and_counts_the_oldest_lines(monkeypatch: pytest.Mo
         released.wait(90)
         written.extend(text.splitlines())
 
-    monkeypatch.setattr(real, "open_outputs", lambda *_: output)
+    monkeypatch.setattr("tercet.net.real.probe.open_outputs", lambda *_: output)
     monkeypatch.setattr(log_queue, "QUEUE_CHARACTERS_MAX", 2000)
-    probe = real.real_world("n1", log_level="error", environment={}).probe
-    assert isinstance(probe, real.RealProbe)
+    probe = real_world("n1", log_level="error", environment={}).probe
+    assert isinstance(probe, RealProbe)
     probe.log("error", "first")
     assert entered.wait(90)
     for number in range(100):
