@@ -578,7 +578,7 @@ class _Stream:
                 event = store.change_at(revision, position)
                 field = b""
                 if watcher.covers(event.record.key) and watcher.wants(event):
-                    (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
+                    field = self._service.encoder.encode_one(event, store, watcher.prev_kv_from(store))
                     if len(field) > free_bytes:
                         return events, _Unsent(position, len(field))
                     events.append(field)
@@ -747,17 +747,20 @@ class _Stream:
         fragments: list[bytes] = []
         response = BytesIO()
         response.write(head)
+        encoder = self._service.encoder
+        prev_kv_from = watcher.prev_kv_from(store)
         for event in events:
-            (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
-            body_bytes = response.tell() - len(head)
-            is_fragment_full = body_bytes > 0 and body_bytes + len(field) > self._service.fragment_bytes
-            if watcher.fragment and is_fragment_full:
-                fragments.append(head + _FRAGMENT_FIELD + response.getvalue()[len(head) :])
-                response.seek(len(head))
-                response.truncate()  # the next fragment has the same head
+            field = encoder.encode_one(event, store, prev_kv_from)
+            if watcher.fragment:
+                body_bytes = response.tell() - len(head)
+                if body_bytes > 0 and body_bytes + len(field) > self._service.fragment_bytes:
+                    fragments.append(head + _FRAGMENT_FIELD + response.getvalue()[len(head) :])
+                    response.seek(len(head))
+                    response.truncate()  # the next fragment has the same head
             response.write(field)
             if pace.add(size=len(field)):
                 yield
+                prev_kv_from = watcher.prev_kv_from(store)  # a compaction may have advanced meanwhile
         return [*fragments, response.getvalue()]
 
     def _count_sent(self, watcher: Watcher, event_count: int) -> None:

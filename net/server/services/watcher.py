@@ -187,8 +187,9 @@ class Watcher:
 
     def _size_of(self, event: Event, store: Store) -> int:
         """Return at least the size of the encoded event. Its values may have to be read from disk."""
-        size = _encoded_size(store.data_of(event.record))
-        if event.record.mod_revision >= self.prev_kv_from(store):
+        record = event.record
+        size = _encoded_size(record.data or store.data_of(record))
+        if self.prev_kv and record.mod_revision >= self.prev_kv_from(store):
             previous = _previous_of(event, store)
             if previous is not None:
                 size += _encoded_size(store.data_of(previous))
@@ -205,14 +206,13 @@ class Watcher:
         self.needed_bytes = 0
         total_bytes = 0
         fitting_count = 0  # the events of the complete revisions that fit
+        revision = events[0].record.mod_revision if events else 0  # the one that is being measured
         pace = Pace()
         for position, event in enumerate(events):
-            starts_revision = (
-                position > 0 and event.record.mod_revision != events[position - 1].record.mod_revision
-            )
-            if starts_revision:
+            if event.record.mod_revision != revision:
                 if total_bytes > limit_bytes:
                     break
+                revision = event.record.mod_revision
                 fitting_count = position
             event_bytes = self._size_of(event, store)
             total_bytes += event_bytes
@@ -352,21 +352,20 @@ class EventEncoder:
 
         The events from the revision ``prev_kv_from`` on include their previous values.
         """
-        fields = []
-        for event in events:
-            revision = event.record.mod_revision
-            key = (revision, event.record.sub, revision >= prev_kv_from)
-            fields.append(self._fields.get(key) or self._add(key, event, store))
-        return fields
+        return [self.encode_one(event, store, prev_kv_from) for event in events]
 
-    def _add(self, key: tuple[int, int, bool], event: Event, store: Store) -> bytes:
-        """Encode an event and cache it under ``key``. A full cache is emptied first."""
+    def encode_one(self, event: Event, store: Store, prev_kv_from: float) -> bytes:
+        """Like ``encode``, for one event. A full cache is emptied before the result is added."""
+        record = event.record
+        prev_kv = record.mod_revision >= prev_kv_from
+        key = (record.mod_revision, record.sub, prev_kv)
+        if field := self._fields.get(key):
+            return field
         if self._bytes > _CACHED_BYTES:
             self._fields = {}
             self._bytes = 0
-        _revision, _sub, prev_kv = key
         if prev_kv:
-            event = Event(event.record, _previous_of(event, store))
+            event = Event(record, _previous_of(event, store))
         data = encode_event(event, prev_kv=prev_kv, data_of=store.data_of)
         field = _EVENTS_TAG + encode_varint(len(data)) + data
         self._fields[key] = field
