@@ -7,7 +7,6 @@ that was acknowledged before its step began. If the watch does not get there soo
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
@@ -62,7 +61,7 @@ class Observer(Generic[View]):
         self,
         client: RpcClient,
         span: Span,
-        copy: LocalCopy[View] | Callable[[], Awaitable[tuple[View, int]]],
+        copy: LocalCopy[View],
         *,
         wait: bool = False,
     ) -> None:
@@ -77,7 +76,7 @@ class Observer(Generic[View]):
         self._waits_for_first_state = wait
         self._client = client
         self._span = span
-        self._copy = copy if isinstance(copy, LocalCopy) else _Reread(copy)
+        self._copy = copy
         self._has_returned_state = False
         self._last_read: _LastRead | None = None  # None: read again without a wait
         self._has_new_events = False  # the copy has events, but the watch has not caught up since
@@ -130,12 +129,9 @@ class Observer(Generic[View]):
         start, end = self._span
         connection = await client.connection()
         started_at = client.world.clock.monotonic()
-        if isinstance(self._copy, _Reread):
-            self._copy.loaded, revision = await self._copy.load()
-        else:
-            result = await client.get(start, range_end=end)
-            self._copy.reset(result.kvs)
-            revision = result.header.revision
+        result = await client.get(start, range_end=end)
+        self._copy.reset(result.kvs)
+        revision = result.header.revision
         # The watch repeats the revision of the read. If it started at the next one, and a compaction ended
         # there, some releases of etcd would drop a deletion without an error (etcd issue 19179).
         watch = client.watch(
@@ -161,8 +157,6 @@ class Observer(Generic[View]):
             self._has_idle_task = True
         while not self._has_new_events:
             await self._apply_next_batch(self._last_read)
-        if isinstance(self._copy, _Reread):
-            return False
         return await self._catch_up(self._last_read) and connection.usable
 
     async def _apply_next_batch(self, read: _LastRead) -> None:
@@ -210,30 +204,6 @@ class Observer(Generic[View]):
             self._has_idle_task = self._step_count != step_count
         if self._last_read is not None:
             self._last_read.watch.close_stream()
-
-
-class _Reread(LocalCopy[View]):
-    """A state that ``load`` reads after each change, and returns with its revision."""
-
-    loaded: View
-
-    def __init__(self, load: Callable[[], Awaitable[tuple[View, int]]]) -> None:
-        self.load = load
-        self._states: list[View] = []  # the visible one, if any
-
-    def reset(self, rows: object) -> None:
-        """Ignore the rows."""
-
-    def apply(self, events: object) -> None:
-        """Ignore the events."""
-
-    def commit(self) -> bool:
-        previous = self._states
-        self._states = [self.loaded]
-        return self._states != previous
-
-    def state(self) -> View:
-        return self._states[0]
 
 
 def is_transient(error: TercetError) -> bool:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
 from ..conflict import write_if
 from ..encoding import Reader, encode, prefix_span, reader_of
+from ..local_copy import DerivedCopy
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue, Put
@@ -90,22 +91,20 @@ class Election(Generic[AnyStr]):
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        leader, _revision = await self._load_leader(serializable)
-        return leader
+        start, end = prefix_span(self._queue.prefix)
+        result = await self._client.get(
+            start, range_end=end, sort_order="ascend", sort_target="create", serializable=serializable
+        )
+        return self._leader_among(result.kvs)
 
     def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
         """Return an async iterator over the current leader and every later one.
 
         It yields None while there is no leader, and yields again when the leader proclaims a new value.
         """
-        return Observer(self._client, prefix_span(self._queue.prefix), self._load_leader)
+        return Observer(self._client, prefix_span(self._queue.prefix), DerivedCopy(self._leader_among))
 
-    async def _load_leader(self, serializable: bool = False) -> tuple[KeyValue[AnyStr] | None, int]:
-        """Return the oldest contender, or None if there is none, and the revision of the read."""
-        start, end = prefix_span(self._queue.prefix)
-        result = await self._client.get(
-            start, range_end=end, sort_order="ascend", sort_target="create", serializable=serializable
-        )
-        oldest = next((row for row in result.kvs if is_contender(start, row)), None)
-        leader = None if oldest is None else key_value_of(oldest, self._read)
-        return leader, result.header.revision
+    def _leader_among(self, rows: Iterable[KeyValue[bytes]]) -> KeyValue[AnyStr] | None:
+        """Return the first contender of rows in the order of their creation, or None if there is none."""
+        oldest = next((row for row in rows if is_contender(self._queue.prefix, row)), None)
+        return None if oldest is None else key_value_of(oldest, self._read)

@@ -129,12 +129,14 @@ def _watch_response(log: DecisionLog, watch: Watch, response: Any) -> Descriptio
 
 @_CLIENT.describes(Observer, "_wait_for_change")
 def _view_wait(log: DecisionLog, view: Observer[Any], revision: int, connection: object) -> Description:
-    """Describe a view's wait for a change, and the reload that follows unless it is cancelled."""
+    """Describe a view's wait for a change, and the reload that follows unless events have updated it."""
     keys = ObjectId.key(*view._span)
     objects = [keys, ObjectId.watch(log.host, *view._span)]
     log.add("the view of {} was read at revision {}, and waits for a change", keys, revision, about=objects)
     outcome = yield
-    if outcome.error != "Cancelled":
+    if outcome.value:
+        log.add("updates the view of {} from events", keys, about=objects)
+    elif outcome.error != "Cancelled":
         pattern = "reloads the view of {} after " + ("an error: {}" if outcome.error else "its wait")
         log.add(pattern, keys, outcome.error, about=objects)
 
