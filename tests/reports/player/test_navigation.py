@@ -84,6 +84,7 @@ def test_back_leads_from_each_event_of_a_branch_to_the_lesson_and_the_index(page
 def test_branch_returns_to_the_stop_at_which_it_began(page: Browser, reloads: bool) -> None:
     page.evaluate("tercet.go('#old-terms/6')")
     crash(page, "n2")
+    wait_for_branch(page, "what if: n2: it crashes")
     if reloads:
         reload(page)
         wait_for_branch(page, "what if: n2: it crashes")
