@@ -1,7 +1,7 @@
-"""A gRPC client for unary calls on a blocking socket, without an event loop.
+"""A gRPC client for sequential calls on a blocking socket, without an event loop.
 
 Most commands make a single call, which takes less time than importing Trio. This client shares its framing,
-response parsing and retry policy with the Trio client, which the streaming and concurrent commands use.
+response parsing and retry policy with the Trio client, which the long-lived and concurrent commands use.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, TypeVar, cast
@@ -107,7 +107,7 @@ def read_metrics(settings: Settings, url: str, seconds: float) -> bytes:
 
 
 class BlockingClient:
-    """A client for sequential unary calls. Entering it as a context manager authenticates.
+    """A client for sequential calls. Entering it as a context manager authenticates.
 
     Args:
         settings: The connection settings.
@@ -170,6 +170,32 @@ class BlockingClient:
                 raise RequestTimedOut(DEADLINE) from error
             raise
         return cast("ResponseT", response_type.FromString(response))  # type: ignore[attr-defined]
+
+    def stream(
+        self, path: str, request: Any, metadata: tuple[tuple[str, str], ...], silence: float, deadline: float
+    ) -> Iterator[bytes]:
+        """Connect within the command timeout, and return the serialized responses of a server stream.
+
+        The call is not retried. Unless the iterator is exhausted, the client must not be used again.
+
+        Args:
+            metadata: Sent in addition to the client's token.
+            silence: The longest wait for each response, in seconds.
+            deadline: The time of the monotonic clock by which the stream must end; ``inf``: none.
+
+        Raises:
+            TercetError: No member is reachable. The iterator raises it if the call fails, and
+                ``TimeoutError`` after ``silence`` or at the ``deadline``.
+        """
+        try:
+            connection = self._ensure_connected(
+                min(deadline, time.monotonic() + self._settings.command_timeout)
+            )
+        except _DeadlineExceeded:
+            raise Unreachable(self._why_unreachable()) from None
+        return connection.stream(
+            path, request.SerializeToString(), self._metadata + metadata, silence, deadline
+        )
 
     def _log_in(self) -> None:
         """Obtain a token for later calls, if the settings have a user."""
@@ -422,14 +448,45 @@ class _Connection:
         failure = reply.outcome()
         if failure is not None:
             raise failure
-        largest_size = max(map(len, reply.messages), default=0)
-        if largest_size > self._receive_limit:
-            raise message_too_large(largest_size, self._receive_limit)
+        self._check_sizes(reply)
         if path == RANGE_STREAM:
             return b"".join(reply.messages)  # protobuf merges concatenated messages
         if len(reply.messages) != 1:
             raise rpc_error(Status.INTERNAL, "expected exactly one response message for a unary call")
         return reply.messages[0]
+
+    def stream(
+        self,
+        path: str,
+        message: bytes,
+        metadata: tuple[tuple[str, str], ...],
+        silence: float,
+        deadline: float,
+    ) -> Iterator[bytes]:
+        """Yield the serialized responses of a server stream. See ``BlockingClient.stream``."""
+        reply = Reply()
+        unsent = framed(message)
+        has_ended = False
+        try:
+            stream = self._framing.open(path, metadata)
+            while not has_ended:
+                response_deadline = min(deadline, time.monotonic() + silence)
+                while not (reply.messages or has_ended):
+                    unsent, has_ended = self._advance(stream, unsent, reply, response_deadline)
+                self._check_sizes(reply)
+                while reply.messages:
+                    yield reply.take()
+        except _DeadlineExceeded:
+            raise TimeoutError("timed out") from None
+        except (OSError, FramingError) as error:
+            raise ConnectionLost(str(error) or type(error).__name__) from error
+        if (failure := reply.outcome()) is not None:
+            raise failure
+
+    def _check_sizes(self, reply: Reply) -> None:
+        largest_size = max(map(len, reply.messages), default=0)
+        if largest_size > self._receive_limit:
+            raise message_too_large(largest_size, self._receive_limit)
 
     def close(self) -> None:
         """Close the socket."""
@@ -438,20 +495,22 @@ class _Connection:
     def _exchange(self, stream: int, data: bytes, deadline: float) -> Reply:
         """Send within the flow-control windows and receive until the server ends the stream."""
         reply = Reply()
-        ended = False
-        has_more_to_send = True
-        while not ended:
-            if has_more_to_send:
-                sent_bytes = self._framing.send(stream, data, end=True)
-                has_more_to_send = sent_bytes < len(data)
-                data = data[sent_bytes:]
-            self._flush_output(deadline)
-            for event in self._framing.receive(self._receive(deadline)):
-                ends_call = self._handle_event(event, stream, reply)
-                ended = ended or ends_call
+        has_ended = False
+        while not has_ended:
+            data, has_ended = self._advance(stream, data, reply, deadline)
         # The last frames may have produced output of their own, such as the acknowledgment of a ping.
         self._flush_output(deadline)
         return reply
+
+    def _advance(self, stream: int, unsent: bytes, reply: Reply, deadline: float) -> tuple[bytes, bool]:
+        """Send what the windows allow and receive once. Return the rest, and whether the call ended."""
+        if unsent:
+            unsent = unsent[self._framing.send(stream, unsent, end=True) :]
+        self._flush_output(deadline)
+        has_ended = False
+        for event in self._framing.receive(self._receive(deadline)):
+            has_ended |= self._handle_event(event, stream, reply)
+        return unsent, has_ended
 
     def _handle_event(self, event: Event, stream: int, reply: Reply) -> bool:
         """Handle an event and return whether it ends the call."""

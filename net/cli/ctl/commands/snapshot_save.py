@@ -7,14 +7,21 @@ import time
 from typing import Final
 
 from tercet.core.errors import TercetError
-from tercet.net.client.snapshot_download import download_snapshot
-from tercet.net.client.snapshot_receiver import Download, SnapshotFailed
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.errors import RequestTimedOut
+from tercet.net.client.snapshot_receiver import (
+    SNAPSHOT_PATH,
+    STALL_SECONDS,
+    Download,
+    SnapshotFailed,
+    SnapshotReceiver,
+)
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.real.part_file import PartFile
 
+from ..blocking_client import BlockingClient
 from ..calls import DEADLINE, report_error
-from ..connect import connect, world
 from ..context import Context
 from ..errors import BAD_CONNECTION, ERROR, INTERRUPTED, Failure
 from ..output import log, write
@@ -42,7 +49,7 @@ def save(context: Context) -> None:
         context.environment
     )
     try:
-        download = context.run(_save, settings, path, timeout_seconds, allow_stale, allow_corrupt)
+        download = _save(settings, path, timeout_seconds, allow_stale, allow_corrupt)
     except Failure as failure:
         has_login_failed = failure.status == BAD_CONNECTION and settings.login is not None
         if has_login_failed and allow_stale:
@@ -56,27 +63,25 @@ def save(context: Context) -> None:
         write(f"Revision {download.revision}, possibly stale: the cluster may have later writes\n")
 
 
-async def _save(
+def _save(
     settings: Settings, path: str, timeout_seconds: float, allow_stale: bool, allow_corrupt: bool
 ) -> Download:
-    """Save a snapshot to a file within ``timeout_seconds``."""
-    with world().clock.timeout(timeout_seconds):
-        return await _fetch(settings, path, allow_stale, allow_corrupt)
-    raise Failure(ERROR, DEADLINE)
-
-
-async def _fetch(settings: Settings, path: str, allow_stale: bool, allow_corrupt: bool) -> Download:
     """Download a snapshot to ``path``, which appears only once it is verified. Log each step."""
+    deadline = time.monotonic() + timeout_seconds
+    request_seconds = min(max(settings.command_timeout, settings.dial_timeout, 0.0), timeout_seconds)
     endpoint = settings.endpoints[0]
     file = PartFile(path)
     try:
         log("info", "created temporary db file", path=file.part)
         started = time.monotonic()
-        async with connect(settings) as client:
+        receiver = SnapshotReceiver(file, allow_stale=allow_stale, allow_corrupt=allow_corrupt)
+        with BlockingClient(settings._replace(command_timeout=request_seconds)) as client:
             log("info", "fetching snapshot", endpoint=endpoint)
-            download = await download_snapshot(
-                client, file, allow_stale=allow_stale, allow_corrupt=allow_corrupt
-            )
+            if not allow_stale:
+                with receiver.reading():
+                    receiver.revision_min = _read_current_revision(client)
+            _receive(client, receiver, max(STALL_SECONDS, request_seconds), deadline)
+        download = receiver.finish()
         took = round(time.monotonic() - started, 6)
         log("info", "fetched snapshot", endpoint=endpoint, size=size_text(download.size), took=took)
         file.finish()
@@ -91,3 +96,31 @@ async def _fetch(settings: Settings, path: str, allow_stale: bool, allow_corrupt
         raise Failure(ERROR, report_error(error)) from None
     finally:
         file.close()
+
+
+def _read_current_revision(client: BlockingClient) -> int:
+    """Wait until the member is current, and return its revision."""
+    request = rpc.RangeRequest(key=b"\0", count_only=True)
+    try:
+        return client.call("/etcdserverpb.KV/Range", request, rpc.RangeResponse).header.revision
+    except RequestTimedOut as timeout:
+        # The cause tells a member that is down, which --allow-stale cannot save, from one without a quorum.
+        if isinstance(timeout.__cause__, TercetError):
+            raise timeout.__cause__ from None
+        raise
+
+
+def _receive(
+    client: BlockingClient, receiver: SnapshotReceiver, stall_seconds: float, deadline: float
+) -> None:
+    """Pass the whole stream to the receiver by the ``deadline``, a time of the monotonic clock."""
+    messages = client.stream(SNAPSHOT_PATH, rpc.SnapshotRequest(), receiver.metadata, stall_seconds, deadline)
+    try:
+        with receiver.streaming():
+            for message in messages:
+                if receiver.receive(message):
+                    receiver.write()
+    except TimeoutError:
+        if time.monotonic() >= deadline:
+            raise Failure(ERROR, DEADLINE) from None
+        raise receiver.stalled(stall_seconds) from None

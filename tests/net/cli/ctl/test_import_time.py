@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -20,14 +21,23 @@ print(*sorted({name.partition(".")[0] for name in sys.modules}), file=sys.stderr
 NOWHERE = ("--endpoints=127.0.0.1:1", "--command-timeout=10ms")
 
 
+def imported_by(words: str, directory: Path) -> set[str]:
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("COVERAGE_")}
+    command = [sys.executable, "-c", IMPORTS, *NOWHERE, *words.split()]
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=directory)
+    assert done.returncode == 0, done.stderr
+    return set(done.stderr.splitlines()[-1].split())
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize(
     "words",
     ["get k", "put k v", "del k", "lease grant 5", "user list", "role get r", "member list", "version"],
 )
-def test_single_call_command_avoids_heavy_imports(words: str) -> None:
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("COVERAGE_")}
-    command = [sys.executable, "-c", IMPORTS, *NOWHERE, *words.split()]
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
-    assert done.returncode == 0, done.stderr
-    assert HEAVY & set(done.stderr.splitlines()[-1].split()) == set()
+def test_single_call_command_avoids_heavy_imports(words: str, tmp_path: Path) -> None:
+    assert HEAVY & imported_by(words, tmp_path) == set()
+
+
+@pytest.mark.costly
+def test_snapshot_save_needs_no_event_loop(tmp_path: Path) -> None:
+    assert "trio" not in imported_by("snapshot save a.db", tmp_path)
