@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import AnyStr, cast
 
 from .rpc.prefix import prefix_end
+from .rpc.values import unchanged
 
 #: Converts stored bytes to the type that the caller used: ``str`` or ``bytes``.
 Reader = Callable[[bytes], AnyStr]
@@ -29,11 +30,6 @@ def encode(text: str | bytes) -> bytes:
 def decode(data: bytes) -> str:
     """Decode stored bytes to a string."""
     return data.decode("utf-8", "surrogateescape")
-
-
-def unchanged(data: bytes) -> bytes:
-    """Return stored bytes as they are. Calling ``bytes`` would take three times as long."""
-    return data
 
 
 def reader_of(sample: AnyStr) -> Reader[AnyStr]:

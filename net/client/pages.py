@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, AnyStr, Generic
+from typing import AnyStr, Generic
 
 import trio
 
-from .encoding import encode, span_of, unchanged
+from .encoding import encode, span_of
 from .rpc.client import RpcClient
-from .rpc.values import KeyValue
-from .values import Listing, key_value_of
+from .rpc.values import Get
+from .values import Listing
 
 
 async def read_range(
@@ -29,11 +29,9 @@ async def read_range(
         if prefix is None:
             raise TypeError("after=... continues a listing: pass prefix=... instead of a key")
         start = max(start, encode(after) + b"\0")  # the lowest key above ``after``
-    result = await client.get(start, range_end=end, limit=limit, revision=revision, serializable=serializable)
-    rows: tuple[KeyValue[Any], ...] = result.kvs
-    if read is not unchanged:
-        rows = tuple([key_value_of(row, read) for row in result.kvs])
-    return Listing(rows, revision or result.header.revision, result.more)
+    get = Get(start, end, serializable=serializable, revision=revision, limit=limit)
+    header, rows, _count, more = await client.get_rows(get, read)
+    return Listing(rows, revision or header.revision, more)
 
 
 class Pages(Generic[AnyStr]):

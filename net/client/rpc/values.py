@@ -7,12 +7,14 @@ values are bytes.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import AnyStr, Final, Generic, TypeAlias
 
 import msgspec
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.range_columns import RangeColumns
 
 
 class Header(msgspec.Struct, frozen=True):
@@ -86,6 +88,10 @@ class GetResult(msgspec.Struct, frozen=True):
     kvs: tuple[KeyValue[bytes], ...]
     count: int  # keys in the range, regardless of the limit
     more: bool
+
+
+#: The fields of a ``GetResult``, with keys and values in the caller's string type.
+Rows: TypeAlias = tuple[Header, tuple[KeyValue[AnyStr], ...], int, bool]
 
 
 class DeleteResult(msgspec.Struct, frozen=True):
@@ -378,6 +384,26 @@ def read_put(message: rpc.PutResponse) -> PutResult:
 def read_get(message: rpc.RangeResponse) -> GetResult:
     kvs = tuple(map(key_value_of, message.kvs))
     return GetResult(header_of(message.header), kvs, message.count, message.more)
+
+
+def unchanged(data: bytes) -> bytes:
+    """Return stored bytes as they are, for a caller whose string type is ``bytes``."""
+    return data
+
+
+def read_rows(parts: Iterable[bytes], read: Callable[[bytes], AnyStr]) -> Rows[AnyStr]:
+    """Merge the parts of a ``RangeResponse``. Build each row once, with the strings that ``read`` returns."""
+    response = rpc.RangeResponse()
+    rows: list[KeyValue[AnyStr]] = []
+    for part in parts:
+        columns = RangeColumns(part)
+        response.MergeFromString(columns.without_rows)
+        keys, values, *numbers = map(columns.column, KeyValue.__struct_fields__)
+        if read is not unchanged:
+            keys = map(read, keys)
+            values = map(read, values)
+        rows += map(KeyValue, keys, values, *numbers)
+    return header_of(response.header), tuple(rows), response.count, response.more
 
 
 def read_delete(message: rpc.DeleteRangeResponse) -> DeleteResult:
