@@ -4,6 +4,12 @@ from __future__ import annotations
 
 import posixpath
 from dataclasses import dataclass
+from typing import Final
+
+#: The content of ``etcd_database`` in the directory of a Tercet member.
+#: Start scripts take etcd's database as the sign that a member has data, and replace a member that lacks it.
+#: It must not be empty, because etcd's tools would restore an empty file as a database without keys.
+PLACEHOLDER: Final = b"This file is a placeholder, not a backup. Tercet stores its data in member/backend.\n"
 
 
 @dataclass(frozen=True)

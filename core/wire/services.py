@@ -25,14 +25,8 @@ from .proto import (
     traffic_pb2,
 )
 
-#: Tercet's own metadata key for ``Maintenance.Snapshot``, which etcd ignores. With "current", the member
-#: first waits for a ReadIndex, and confirms that with a message that has only a header. With "current" or
-#: "stale", it sends empty messages while it scans its data.
-SNAPSHOT_MODE: Final = "tercet-snapshot"
-#: Another such key. With "true", the call fails once a CORRUPT alarm names the member.
-SNAPSHOT_INTACT: Final = "tercet-snapshot-intact"
-#: Such a key for ``Maintenance.MoveLeader``. With "true", a follower forwards the request, and the target 0
-#: lets the leader choose.
+#: Tercet's own metadata key for ``Maintenance.MoveLeader``, which etcd ignores. With "true", a follower
+#: forwards the request, and the target 0 lets the leader choose.
 FORWARD_TRANSFER: Final = "tercet-forward-transfer"
 #: Such a key for a ``KV.Txn`` that only gets single keys. With "true", the member may omit the last results.
 PARTIAL_RESULTS: Final = "tercet-partial-results"

@@ -19,7 +19,7 @@ from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.snapshot_revision import snapshot_revision
 from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, SNAPSHOT_CORRUPT, RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import SNAPSHOT_INTACT, SNAPSHOT_MODE
+from tercet.core.wire.snapshot_metadata import SNAPSHOT_INTACT, SNAPSHOT_MODE
 from tercet.net.common.safeguards import Safeguard
 
 SNAPSHOT_PATH: Final = "/etcdserverpb.Maintenance/Snapshot"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import posixpath
 from contextlib import closing
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat, check_format, missing_format
-from tercet.core.data_paths import DataPaths
+from tercet.core.data_paths import PLACEHOLDER, DataPaths
 from tercet.core.errors import Corruption, Damaged
 from tercet.core.etcd.wal import is_etcd_log
 from tercet.core.start import EtcdFiles, Stored
@@ -21,10 +21,6 @@ from ..world import World
 from .side_files import FORMAT, IDENTITY, VOTER, SideFile, StoredFormat
 
 T = TypeVar("T")
-
-#: Start scripts take etcd's database as the sign that a member has data, and replace a member that lacks it.
-#: It must not be empty, because etcd's tools would restore an empty file as a database without keys.
-PLACEHOLDER: Final = b"This file is a placeholder, not a backup. Tercet stores its data in member/backend.\n"
 
 
 class DataDirectory(DataPaths):

@@ -22,7 +22,7 @@ from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.errors import TercetError
 from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import SNAPSHOT_MODE
+from tercet.core.wire.snapshot_metadata import SNAPSHOT_MODE
 from tercet.net.client.client import Client
 from tercet.net.client.connect import connect
 from tercet.net.client.lease import LeaseLost

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from tercet.core.backend_schema import load_machine
+from tercet.core.data_paths import PLACEHOLDER
 from tercet.core.etcd.wal import read_log
 from tercet.core.wal import Identity
-from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld

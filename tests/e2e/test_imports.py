@@ -6,12 +6,13 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import tercet
 
-from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, UTL, Cluster, Member, environment
 
 pytestmark = pytest.mark.costly
 
@@ -34,11 +35,11 @@ def imported(log: str, packages: tuple[str, ...]) -> list[str]:
     return [module for module in modules if f"{module}.".startswith(prefixes)]
 
 
-def imports_of(program: list[str], *arguments: object) -> str:
-    """Run a tool, which must succeed, and return its standard error."""
+def imports_of(program: list[str], *arguments: object, status: int = 0) -> str:
+    """Run a tool, which must exit with ``status``, and return its standard error."""
     command = [*with_import_log(program), *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=TIMEOUT)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == status, done.stderr
     assert imported(done.stderr, ("tercet.net.cli",))
     return done.stderr
 
@@ -75,3 +76,21 @@ def test_lock_imports_nothing_of_a_member(member: Member) -> None:
     log = imports_of(CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", member.endpoint, "lock", "name", "true")
     unused = ("h11", "prometheus_client", "tercet.net.statemachine", "tercet.net.telemetry.log")
     assert imported(log, OPTIONAL + unused) == []
+
+
+def test_snapshot_commands_import_only_what_they_use(member: Member, tmp_path: Path) -> None:
+    file = tmp_path / "a.db"
+    unused = (*OPTIONAL, "lmdb", "tercet.net.statemachine")
+    log = imports_of(CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", member.endpoint, "snapshot", "save", file)
+    assert imported(log, (*unused, "dataclasses", "msgspec", "trio")) == []
+    log = imports_of(UTL, "snapshot", "status", file)
+    assert imported(log, (*unused, "trio")) == []
+    log = imports_of(UTL, "snapshot", "restore", file, "--data-dir", tmp_path / "restored")
+    assert imported(log, unused) == []
+
+
+def test_machine_export_needs_no_event_loop(member: Member, tmp_path: Path) -> None:
+    words = ("machine", "export", "absent", tmp_path / "a.jsonl")
+    log = imports_of(CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", member.endpoint, *words, status=1)
+    assert "no state machine 'absent' is active" in log
+    assert imported(log, (*OPTIONAL, "tercet.net.statemachine.classes", "trio")) == []

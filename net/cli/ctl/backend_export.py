@@ -1,8 +1,4 @@
-"""Convert a stopped member's backend to a snapshot file, so that the snapshot commands work on it.
-
-``snapshot status``, ``snapshot restore`` and ``hashkv`` accept the path of a ``member/backend`` or of its
-data directory. The backend is exported to a temporary file in etcd's format.
-"""
+"""Export a stopped member's backend to a temporary snapshot file in etcd's format."""
 
 from __future__ import annotations
 
@@ -11,59 +7,33 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 from struct import Struct as Layout
 from typing import Final
 
 from tercet.core import __version__
 from tercet.core.backend_schema import load_machine
-from tercet.core.data_paths import DataPaths
 from tercet.core.errors import Corruption
 from tercet.core.etcd.convert import StoredKeys, StoredState
 from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import database_writes
 from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
-from tercet.net.common.user_files import START_BYTES, unreadable_form
-from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage.verification import verify_backend
 from tercet.net.world import Change
 
-from .data_dir import check_data_format, in_use, is_open
+from .data_dir import in_use, is_open
 from .errors import ERROR, Failure
 from .output import write_error
 
-#: LMDB's magic number, which follows the 16-byte header of the first page.
-_LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, "little")
-_LMDB_HEADER_BYTES: Final = 16
 #: The page size and the number of the commit, in each of the first two pages, which hold LMDB's roots.
 _LMDB_ROOT: Final = Layout("<40xI100xQ")
 _LISTED_KEYS_MAX: Final = 20
 
 
 @contextmanager
-def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None = None) -> Iterator[str]:
-    """Yield the path of a snapshot file: ``path`` itself, or a temporary export if it is a backend.
-
-    Args:
-        allow_damaged: Accept rows with bad checksums, and report the affected keys.
-        directory: Directory for the temporary file; None uses the system default.
-
-    Raises:
-        Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member, or
-            is empty, compressed or a pipe.
-        UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
-    """
-    _reject_unreadable_form(path)
-    _reject_etcd_path(path)
-    if os.path.isdir(path):
-        check_data_format(path)
-    backend_in_directory = DataPaths(path).backend
-    database = backend_in_directory if os.path.isfile(backend_in_directory) else path
-    if not _is_tercet_backend(database):
-        yield path
-        return
+def exported(database: str, *, allow_damaged: bool, directory: str | None) -> Iterator[str]:
+    """Yield the path of a temporary export of a backend. See ``as_snapshot`` for the arguments and errors."""
     if is_open(database):
         raise in_use(database)
     with tempfile.NamedTemporaryFile(dir=directory, prefix=".snapshot-") as file:
@@ -75,42 +45,6 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
         file.write(digest)
         file.flush()
         yield file.name
-
-
-def _reject_unreadable_form(path: str) -> None:
-    """Raise ``Failure`` for a file that would otherwise be reported as a truncated or damaged snapshot."""
-    try:
-        if Path(path).is_fifo():
-            raise Failure(ERROR, f"{path} is a pipe: save the snapshot in a file first")
-        with open(path, "rb") as file:
-            start = file.read(START_BYTES)
-    except OSError:
-        return  # it is a data directory, or the command reports the error in etcd's words
-    problem = unreadable_form(start) if start else "the file is empty"
-    if problem:
-        raise Failure(ERROR, f"{path}: {problem}")
-
-
-def _reject_etcd_path(path: str) -> None:
-    """Raise ``Failure`` for ``member/snap/db`` of a Tercet member, which etcd's recovery guides name."""
-    paths = DataPaths(os.path.abspath(os.path.join(path, "..", "..", "..")))
-    if os.path.abspath(path) == paths.etcd_database and _is_tercet_backend(paths.backend):
-        raise Failure(ERROR, f"{path} does not hold the data of a Tercet member: use {paths.backend}")
-    if _has_bytes_at(path, 0, PLACEHOLDER):  # a copy
-        raise Failure(ERROR, f"{path} is a placeholder without data: use a snapshot or member/backend")
-
-
-def _is_tercet_backend(path: str) -> bool:
-    return _has_bytes_at(path, _LMDB_HEADER_BYTES, _LMDB_MAGIC)
-
-
-def _has_bytes_at(path: str, offset: int, expected: bytes) -> bool:
-    try:
-        with open(path, "rb") as file:
-            file.seek(offset)
-            return file.read(len(expected)) == expected
-    except OSError:
-        return False
 
 
 def _export_writes(path: str, allow_damaged: bool, directory: str | None) -> Iterator[tuple[int, bytes]]:

@@ -55,19 +55,14 @@ from ..rows.table_keys import decode_key
 from ..rows.timers import TimerQueue
 from ..values.codec import encode
 from .operations import Operation, generation_of, groups_of, require_schema_row, stored_operations
+from .protocol import ROWS_MAX, SUPERSEDED
 
-#: The rows that one entry imports, moves or deletes.
-ROWS_MAX: Final = 1000
 _MOVED_BYTES: Final = 256 << 10  # an entry moves no further row after this many bytes
 _ROW_OVERHEAD_BYTES: Final = 32  # bytes that the quota charges for a row, besides its name, key and value
 _COMPLETED_IDS_MAX: Final = 64  # remembered IDs
 _ROW_COUNT_BYTES: Final = 8  # of the number of rows at the start of a digest
 _REASON_CHARACTERS_MAX: Final = 1500  # so that the remedy still fits into the message
 _GROUP_SUFFIX: Final = re.compile(r"([./][^\0]+)?")  # of the name of a group
-#: The error for a request whose operation is no longer the current one of its name.
-SUPERSEDED: Final = RpcRejected(
-    Status.FAILED_PRECONDITION, "another command has taken over or abandoned this operation"
-)
 
 _encode: Final = msgspec.msgpack.encode
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tercet.core.data_format import DATA_FORMAT
-from tercet.core.data_paths import DataPaths
+from tercet.core.data_paths import PLACEHOLDER, DataPaths
 from tercet.core.etcd.data_dir import log_file
 from tercet.core.members import MemberView
 from tercet.core.start import EtcdFiles, Stored
 from tercet.core.stored_identity import Join, Stage
-from tercet.net.config.data_directory import PLACEHOLDER, DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.config.side_files import START_COUNT
 from tercet.sim.world.world import SimWorld
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.core.command import Command
+from tercet.core.data_paths import PLACEHOLDER
 from tercet.core.etcd import data_dir
 from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.schema import EtcdState
@@ -18,7 +19,7 @@ from tercet.core.v2.store import V2Store
 from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto import stored_pb2 as stored
-from tercet.net.config.data_directory import PLACEHOLDER, DataDirectory
+from tercet.net.config.data_directory import DataDirectory
 from tercet.net.membership.lifecycle.start import latest_members
 from tercet.net.storage.wal import Storage
 from tercet.sim.world.world import SimWorld

@@ -17,9 +17,9 @@ from tercet.core.etcd.schema import BUILD, VERSIONS, EtcdState, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal import format as wal_format
-from tercet.net.cli.ctl.backend_export import as_snapshot
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
+from tercet.net.cli.ctl.snapshot_source import as_snapshot
 from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
 from tercet.net.cli.ctl_v2.run import run_v2
 from tercet.net.config.member_config import MemberConfig

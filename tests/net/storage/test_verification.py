@@ -27,11 +27,11 @@ from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET, encode_gone
 from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
-from tercet.net.cli.ctl.backend_export import as_snapshot
 from tercet.net.cli.ctl.connect import world
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
+from tercet.net.cli.ctl.snapshot_source import as_snapshot
 from tercet.net.real.backend import RealBackend, add_checksum
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.server.services.snapshots import SnapshotService, SnapshotView, _messages_in_steps

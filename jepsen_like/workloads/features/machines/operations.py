@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import NO_SPACE, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.admin import lifecycle
+from tercet.net.statemachine.admin import protocol
 from tercet.net.statemachine.evolution.schema import Schema
 from tercet.net.statemachine.rows.layout import EVENTS, TIMERS, Event, Timer
 from tercet.sim.common.objects import ObjectId
@@ -126,7 +126,7 @@ async def _send_next_rows(feature: FeatureClient, request: Manage, rows: Sequenc
         rows: All rows of the import.
         start: The number of rows that the cluster already has.
     """
-    part_size = min(lifecycle.ROWS_MAX, _ROWS_PER_PART)
+    part_size = min(protocol.ROWS_MAX, _ROWS_PER_PART)
     end = min(len(rows), start + part_size)
     part = _copy_with(
         request,

@@ -11,11 +11,11 @@ from tercet.core.etcd.schema import decode_record
 from tercet.core.etcd.snapshot import Import
 from tercet.net.config.goflags.go_format import parse_int, quoted
 
-from ..backend_export import as_snapshot
 from ..context import Context
 from ..data_dir import defragment, set_storage_version
 from ..errors import BAD_ARGS, ERROR, Failure
 from ..files import opened
+from ..snapshot_source import as_snapshot
 
 
 @dataclass(frozen=True, slots=True)

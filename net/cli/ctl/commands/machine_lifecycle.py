@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import sys
@@ -15,15 +16,13 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.common.user_files import UnusableFile, open_text
-from tercet.net.real.part_file import PartFile
+from tercet.net.real.part_file import PartFile, reason
 from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
-from tercet.net.statemachine.admin.lifecycle import ROWS_MAX, SUPERSEDED
+from tercet.net.statemachine.admin.protocol import ROWS_MAX, SUPERSEDED
 
-from ..blocking_client import BlockingClient
-from ..connect import connect
+from ..blocking_client import NO_TIMEOUT_SECONDS, BlockingClient
 from ..context import Context
 from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, IO, Failure
-from ..files import reason
 from ..output import write_error
 from ..settings import Settings
 from .machine_output import ShowProgress, check_format_and_settings, error_message, print_result, progress_bar
@@ -34,6 +33,7 @@ _POLL_SECONDS: Final = 0.1
 _PART_BYTES_MAX: Final = 256 << 10
 #: Every command calls this first, so that it gives up on an unreachable cluster after ``--command-timeout``.
 _LIST: Final = "/tercetpb.Machines/List"
+_EXPORT: Final = "/tercetpb.Machines/Export"
 
 
 def _error_message(error: TercetError) -> str:
@@ -49,21 +49,20 @@ def export(context: Context) -> None:
     name, path = context.arguments
     check_format_and_settings(context)
     with progress_bar() as show:
-        rows = context.run(_export, context.settings(), name, path, show)
+        rows = _export(context.settings(), name, path, show)
     print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
 
 
-async def _export(settings: Settings, name: str, path: str, show: ShowProgress) -> int:
+def _export(settings: Settings, name: str, path: str, show: ShowProgress) -> int:
     """Stream the state of ``name`` into a file, which appears only once complete. Return its row count."""
     file = PartFile(path)
     writer = ExportWriter(name)
     try:
-        async with connect(settings) as client:
+        with BlockingClient(settings) as client:
             # This call fails after --command-timeout if the cluster is unreachable.
-            await client.call(_LIST, rpc.ListMachinesRequest(), bytes, idempotent=True)
-            call = (await client.connection()).start("/tercetpb.Machines/Export", client.metadata)
-            call.send(rpc.ExportRequest(machine=name).SerializeToString(), end=True)
-            while (message := await call.receive()) is not None:
+            client.call(_LIST, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)
+            request = rpc.ExportRequest(machine=name)
+            for message in client.stream(_EXPORT, request, (), silence=NO_TIMEOUT_SECONDS, deadline=math.inf):
                 file.write(writer.add(rpc.ExportResponse.FromString(message)))
                 show("exporting", writer.rows_written, writer.row_count or 0)
         file.write(writer.finish())
@@ -73,6 +72,8 @@ async def _export(settings: Settings, name: str, path: str, show: ShowProgress) 
         has_started = writer.row_count is not None
         advice = f"; {path} was not written: run the command again" if has_started else ""
         raise Failure(ERROR, _error_message(error) + advice) from None
+    except TimeoutError:
+        raise Failure(ERROR, f"the export has stalled; {path} was not written") from None
     finally:
         file.close()
 

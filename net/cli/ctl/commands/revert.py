@@ -68,9 +68,9 @@ def _check_usage(context: Context) -> None:
 
 def _load_file(plan: Plan, path: str, prefix: bytes, revision: int, terminal: _Terminal) -> int:
     """Load the target from a file, and return its revision. ``revision`` 0 selects the latest one."""
-    from ..backend_export import as_snapshot  # lazy: these import the server's state machine
-    from ..files import opened
+    from ..files import opened  # lazy: etcd's file formats are slow to import
     from ..revert.snapshot import load_snapshot
+    from ..snapshot_source import as_snapshot
 
     with as_snapshot(path) as snapshot, opened(snapshot) as (read, size):
         return load_snapshot(plan, read, size, prefix, revision, terminal.progress)

@@ -17,11 +17,11 @@ from tercet.net.real.client_world import client_world
 from tercet.net.startup.restore import RestoreError, RestoreOptions
 from tercet.net.startup.restore import restore as restore_data_dir
 
-from ..backend_export import as_snapshot
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..files import reason
 from ..output import log
+from ..snapshot_source import as_snapshot
 
 
 def restore(context: Context) -> None:

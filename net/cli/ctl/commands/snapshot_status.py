@@ -8,11 +8,11 @@ import msgspec
 
 from tercet.core.etcd.snapshot import SECTOR_BYTES, Import, has_hash, snapshot_status
 
-from ..backend_export import as_snapshot
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..files import opened, verify_checksum
 from ..output import log
+from ..snapshot_source import as_snapshot
 
 if TYPE_CHECKING:
     from tercet.net.statemachine.admin.inspection import Summary

@@ -10,6 +10,7 @@ import pytest
 
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.command import Command, encode_command
+from tercet.core.data_paths import PLACEHOLDER
 from tercet.core.etcd.bbolt import HEAD_BYTES
 from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.schema import EtcdState, encode_revision, encode_state
@@ -21,7 +22,6 @@ from tercet.core.wire.proto.internal_pb2 import RaiseRevision
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
-from tercet.net.config.data_directory import PLACEHOLDER
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.disk import RealFile
 from tercet.net.real.part_file import PartFile, PartFileError
