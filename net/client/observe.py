@@ -80,6 +80,7 @@ class Observer(Generic[View]):
         self._has_returned_state = False
         self._last_read: _LastRead | None = None  # None: read again without a wait
         self._has_new_events = False  # the copy has events, but the watch has not caught up since
+        self._catch_up_seconds = 0.0  # the time that steps have waited for that, including cancelled ones
         #: The connection whose server's version is known, and whether ``orders_requested_progress`` holds.
         self._progress_support: tuple[GrpcChannel, bool] | None = None
         self._stepping = trio.Lock()  # concurrent steps take turns
@@ -118,6 +119,7 @@ class Observer(Generic[View]):
             else:
                 backoff.reset()
                 self._has_new_events = False
+                self._catch_up_seconds = 0.0
                 if self._copy.commit() or not self._has_returned_state:
                     self._has_returned_state = True
                     return self._copy.state()
@@ -177,10 +179,17 @@ class Observer(Generic[View]):
         if not read.connection.usable or not await self._may_request_progress(read.connection):
             return False
         await watch.request_progress()
-        # The limit ends a long backlog, and the wait for a proxy that ignores the request.
-        with self._client.world.clock.timeout(CATCH_UP_SECONDS + 2 * read.seconds):
-            while watch.next_revision <= current:
-                await self._apply_next_batch(read)
+        # The limit ends a long backlog, and the wait for a proxy that ignores the request. Steps share it,
+        # because a reader that polls with a shorter timeout would otherwise never get the state.
+        seconds_left = max(CATCH_UP_SECONDS + 2 * read.seconds - self._catch_up_seconds, 0.0)
+        clock = self._client.world.clock
+        started_at = clock.monotonic()
+        try:
+            with clock.timeout(seconds_left):
+                while watch.next_revision <= current:
+                    await self._apply_next_batch(read)
+        finally:
+            self._catch_up_seconds += clock.monotonic() - started_at
         return watch.next_revision > current
 
     async def _may_request_progress(self, connection: GrpcChannel) -> bool:

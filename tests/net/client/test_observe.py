@@ -15,7 +15,7 @@ from tercet.core.rpc_errors import (
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.encoding import decode, prefix_span
 from tercet.net.client.local_copy import DerivedCopy, DictCopy
-from tercet.net.client.observe import IDLE_SECONDS, Observer
+from tercet.net.client.observe import CATCH_UP_SECONDS, IDLE_SECONDS, Observer
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.errors import (
     Unreachable,
@@ -88,6 +88,21 @@ async def test_state_has_each_acknowledged_write_although_the_watch_trails(proxy
         assert range_reads(proxy) == "aa"
         await trio.sleep(0.1)
         assert proxy.open_methods() == []
+
+
+@proxied()
+async def test_reader_with_short_timeouts_gets_the_state_although_the_watch_trails(proxy: Proxy) -> None:
+    async with proxy.client() as client:
+        proxy.always("Watch", delay_each_response)
+        states = observe(client)
+        state = await anext(states)
+        await client.put(b"k/a", b"1")
+        with trio.fail_after(5):
+            while not state:
+                await client.put(b"other", b"")
+                with trio.move_on_after(CATCH_UP_SECONDS / 2):
+                    state = await anext(states)
+        assert (state, range_reads(proxy)) == ({"a": "1"}, "aa")
 
 
 @proxied()
