@@ -136,6 +136,7 @@ async def queue(db: Client, size: int, measured: Stopwatch) -> None:
 
 
 async def spread(db: Client, size: int, measured: Stopwatch) -> None:
+    """Enter a block, wait until all its tasks run, and leave it."""
     waiting = {str(number) for number in range(size)}
     have_started = anyio.Event()
 
@@ -193,6 +194,7 @@ async def mirror_change(db: Client, _size: int, measured: Stopwatch) -> None:
 
 
 async def jobs(db: Client, size: int, measured: Stopwatch) -> None:
+    """Start a worker, add jobs that do nothing, and wait until the table is empty."""
     waiting = set(range(size))
     have_run = anyio.Event()
 

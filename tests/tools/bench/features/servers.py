@@ -83,7 +83,7 @@ class Cluster:
 
     def run(self, program: Path, *arguments: object, stdin: bytes = b"") -> bytes:
         """Return the output of a tool. Raise ``ClickException`` if it fails."""
-        argv = [program, *map(str, arguments)]
+        argv = [str(program), *map(str, arguments)]
         result = subprocess.run(
             argv, input=stdin, capture_output=True, cwd=self.directory, env=self._variables
         )
