@@ -12,6 +12,9 @@ import time
 
 __all__ = ["Cluster", "simple_http"]
 
+#: What a new etcd 3.7 reports until its monitors have run. Its snapshots have no storage version until then.
+PROVISIONAL_VERSIONS = (b"not_decided", b'"storage":"unknown"', b'"storage":"3.5')
+
 
 class Cluster:
     def __init__(self, cfg, tmp, nodes, flags, base, prefix="n"):
@@ -58,8 +61,7 @@ class Cluster:
                     ep, context = f"127.0.0.1:{self.base + 10 * i}", self.tls()
                     _, _, health = simple_http(ep, "GET", "/health", context=context)
                     _, _, version = simple_http(ep, "GET", "/version", context=context)
-                    # A new etcd 3.7 reports this storage version until its monitor has run.
-                    has_versions = b"not_decided" not in version and b'"storage":"3.5' not in version
+                    has_versions = not any(text in version for text in PROVISIONAL_VERSIONS)
                     if b'"true"' in health and has_versions:
                         break
                 except OSError:
