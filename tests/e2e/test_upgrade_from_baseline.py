@@ -20,6 +20,7 @@ from tercet.core.apply_version import SUPPORTED
 from tests.support.e2e import running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
+from tests.support.e2e.machine_commands import ctl
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.running_jobs import Deliveries
 from tests.support.e2e.shop import Shop
@@ -226,6 +227,29 @@ def test_jobs_run_on_workers_of_both_builds_during_an_upgrade_and_a_rollback(
         cluster.check_members()
         for member in members:
             assert "Traceback" not in member.log
+
+
+def test_bulk_action_needs_a_leader_of_this_build(baseline: Path, tmp_path: Path) -> None:
+    cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", "--machine", f"{jobs.__file__}:Queue"))
+    new, old, _ = cluster.members
+    fail_jobs = ("machine", "fail-job", "queue", "jobs")
+    with cluster, connect(*cluster.members) as db:
+        db.call(Queue.add, [1, 2, 3])
+        assert new.stop() == 0, new.log
+        new.program[0] = str(CURRENT)
+        new.start()
+        cluster.wait_healthy()
+        cluster.elect(old)
+        for member in (old, new):
+            assert ctl(member, *fail_jobs, "--state", "ready") == (
+                "Error: the leader's build cannot run bulk actions: upgrade the members, or pass the keys of"
+                " the jobs\nNo job was changed.\n"
+            )
+        assert ctl(new, *fail_jobs, "1") == "OK\n"
+
+        cluster.elect(new)
+        assert ctl(old, *fail_jobs, "--state", "ready") == "Marked as failed: 2 of 2 jobs\n"
+        assert db.call(Queue.counts)["failed"] == 3
 
 
 QUEUE_WITHOUT_JOBS = """
