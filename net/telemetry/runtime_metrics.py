@@ -2,7 +2,7 @@
 
 Trio tasks are reported as goroutines, resident private memory as the heap, and allocator blocks as heap
 objects. Threads and GC pauses map directly. Metrics without a counterpart are omitted (see
-docs/reference/monitoring.md).
+docs/reference/etcd-differences.md).
 """
 
 from __future__ import annotations

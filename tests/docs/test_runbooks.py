@@ -74,7 +74,7 @@ def test_operations_guide_produces_the_shown_output(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.needs("dig", "haproxy", "curl")
 def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
-    run_page((DOCS / "discovery-tutorial.md").read_text(), tmp_path)
+    run_page((DOCS / "reference/service-discovery.md").read_text(), tmp_path)
 
 
 def test_quorum_is_recovered_from_another_survivor_than_in_the_example(practice_shell: Shell) -> None:

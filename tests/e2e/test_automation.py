@@ -1,6 +1,7 @@
 """Replay the steps of automation that was written for etcd, with real processes.
 
-docs/reference/etcd-differences.md lists the versions. Each sequence also runs on etcd, with etcd's tools.
+The steps are those of k0smotron 37bab484f4af, ClusterLabs/resource-agents 3caa03f3b6e6 and Kubespray
+3d3302afa060. Each sequence also runs on etcd, with etcd's tools.
 """
 
 from __future__ import annotations

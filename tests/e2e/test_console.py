@@ -241,10 +241,10 @@ def test_with_auth_the_console_requires_login_and_shows_permitted_keys(
 def test_console_loads_over_mutual_tls_with_an_imported_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Run the commands of docs/console.md. Chromium reads its certificates from the home directory."""
+    """Run the commands of docs/monitoring.md. Chromium reads its certificates from the home directory."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    page = (Path(__file__).parents[2] / "docs" / "console.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()
     issue, trust_and_import = re.findall(
         r"```sh\n(.*?)```", page.partition("## Client certificates")[2], re.S
     )

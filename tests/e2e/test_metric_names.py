@@ -14,7 +14,7 @@ from tests.support.e2e.etcd_servers import cluster_of
 from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
-REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "monitoring.md"
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "etcd-differences.md"
 #: Metrics that appear with their first sample, which depends on who leads and on whether a follower lags.
 OCCASIONAL = re.compile(r"etcd_network_(peer_\w+_failures_total|snapshot_\w+)")
 
@@ -65,7 +65,8 @@ def labels_of(text: str) -> dict[str, set[str]]:
 @pytest.mark.needs("etcd37")
 def test_every_etcd_metric_is_exported_or_documented_as_missing(tmp_path: Path) -> None:
     real, ours = scrape(tmp_path / "real", "etcd37", 3), scrape(tmp_path / "ours", "tercet", 3)
-    listed = set(re.findall(r"`(\w+)`", REFERENCE.read_text().partition("### Missing metrics")[2]))
+    section = REFERENCE.read_text().partition("### Missing metrics")[2].partition("\n## ")[0]
+    listed = set(re.findall(r"`(\w+)`", section))
     theirs, here = kinds_of(real), kinds_of(ours)
     assert {name for name in theirs.keys() - here.keys() if not OCCASIONAL.fullmatch(name)} == listed
     assert not listed & set(here)

@@ -97,7 +97,43 @@ def dns(
       tercetctl register web 10.0.0.1:8080 --check http://10.0.0.1:8080/health
       dig @127.0.0.1 -p 8600 web.service.tercet SRV
 
-    Responses come from memory, and continue while the cluster has no quorum.
+    Responses come from memory, and continue while the cluster has no quorum. A watch delivers changes, and
+    a read of the whole registry every 5 s confirms the copy.
+
+    A service name is a DNS label of at most 62 characters. Names and tags are case-insensitive. An entry's
+    value has at most 4,096 bytes. A malformed entry is skipped with one warning.
+
+    \b
+    Further names:
+      _web._udp.service.tercet    the tag udp; only _tcp means any tag
+      web.service.east.dc.tercet  the same as web.service.east.tercet
+      10-0-0-1-8080.addr.tercet   the address of an SRV target
+      tercet                      SOA, and NS with the --listen addresses
+
+    If a service has only host names, request its SRV records as _web._tcp, because a resolver may apply the
+    cached CNAME to the plain name.
+
+    \b
+    Responses:
+      NXDOMAIN  no instance, or an unknown data center; cacheable for 1 s
+      NOERROR   also without records, if the name has none of that type
+      SERVFAIL  the registry has not been read since the start
+      REFUSED   another domain or class, or a zone transfer; no recursion
+      FORMERR   a malformed query, or one above 1,024 bytes; may be dropped
+
+    A UDP response has at most 512 bytes, or with EDNS up to 8,192. A TCP response holds about 800 SRV
+    records. A larger one gets the TC flag, and a random selection of the records. The server accepts 1,024
+    TCP connections, and closes those that stall for 30 s.
+
+    0.0.0.0 and [::] both cover IPv4 and IPv6. Except on Linux, a UDP response may then come from an address
+    that the client did not query. On such a host with several addresses, repeat --listen instead.
+
+    \b
+    /health passes once the local registry has been read. /metrics has:
+      tercet_dns_state_age_seconds  since the last confirmation; normally < 6
+      tercet_dns_instances          by data center
+      tercet_dns_malformed_entries  by data center
+      tercet_dns_responses_total    by response code
     """
     datacenters = _endpoints_by_datacenter(datacenter, endpoints, other)
     given["listen"] = given["listen"] or ("",)  # ``DnsConfig`` rejects the empty address

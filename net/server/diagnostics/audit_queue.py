@@ -51,7 +51,7 @@ _POLL_SECONDS: Final = 0.01
 
 
 class Line(msgspec.Struct, omit_defaults=True, gc=False):
-    """One line. ``docs/reference/monitoring.md`` describes the fields."""
+    """One line. ``docs/monitoring.md`` describes the fields."""
 
     time: str
     user: str

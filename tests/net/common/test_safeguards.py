@@ -32,7 +32,7 @@ def all_except(safeguard: Safeguard) -> str:
 
 def test_reference_lists_every_safeguard() -> None:
     page = (ROOT / "docs/reference/etcd-differences.md").read_text()
-    section = page.split("### Safeguards")[1].split("###")[0]
+    section = page.split("\n## Safeguards")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(.+?)`", section, re.MULTILINE) == list(Safeguard)
 
 

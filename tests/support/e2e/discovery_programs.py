@@ -211,7 +211,7 @@ def rolling_restart(directory: Path, proxy: str, restarts: int) -> Counter[str]:
         programs.start_dns(cluster)
         port, *ports = free_ports(4)
         pattern = r"haproxy.cfg <<EOF\n(.*?)> EOF" if proxy == "haproxy" else r"```nginx\n(.*?)```"
-        config = re.sub(r"(?m)^> ", "", documented("discovery-tutorial.md", pattern))
+        config = re.sub(r"(?m)^> ", "", documented("reference/service-discovery.md", pattern))
         config = config.replace(":8600", f":{programs.dns_port}").replace(":8080", f":{port}")
         if proxy == "haproxy":
             programs.start("haproxy", "-db", "-f", programs.write("haproxy.cfg", config))

@@ -1,4 +1,4 @@
-"""Which commands of the v2 API tercetctl sends to a second endpoint, as docs/v2-api.md states."""
+"""Which commands of the v2 API tercetctl sends to a second endpoint, as the manual states."""
 
 from __future__ import annotations
 
