@@ -301,6 +301,23 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     simplest failure is shrunk for at most a minute, and the result is saved next to it.
 
     Repeat the command to resume a campaign that was interrupted or killed.
+
+    Without --folder, it resumes an unfinished campaign in 'runs' with the same seeds and options. Without
+    --seeds, it resumes the directory's latest range. It notices edits of the workload file, of the modules
+    next to it that it imports at its top level, and of the --against program, but not of a server that a
+    script starts.
+
+    Each process needs 512 MiB. Runs of real processes happen one at a time. After Ctrl-C or SIGTERM, the exit
+    code is 130. A later seed that had already failed when the campaign stopped is counted or saved in the
+    subdirectory 'uncounted'.
+
+    A workload file can import the modules in its directory, which are reloaded for each run. Its output goes
+    to standard error. It is rejected under 'python -O', which disables assert. Its run is unknown if a
+    function never returns, if no call of 'client' succeeds, or if 'check' raises a TercetError. A stored
+    history keeps the results of 'client' that are None, booleans, 64-bit integers, strings or flat tuples of
+    integers and strings, and the text of any others.
+
+    With --endpoints, the members' hashes are compared only if the user has the role root.
     """
     credentials = _credentials_for(credential_flags, has_endpoints=bool(endpoints))
     urls = parse_endpoints(endpoints, has_tls=credentials.tls is not None)

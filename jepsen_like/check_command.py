@@ -148,6 +148,23 @@ def check(
 
     Exit code 0: all are valid. 1: at least one is invalid. 2: none is invalid, but at least one is unknown
     because it was not understood, has no operation that could have been wrong, or exceeded a limit.
+
+    In the directory of a campaign, or of a Jepsen or Maelstrom test, only the history is checked. In any
+    other, all files are, except hidden ones, documents and plots. A file may have up to 1 GiB of content.
+
+    In Jepsen's formats, values are compared as in Clojure: 1, 1.0, "1" and true all differ. Operations of
+    :nemesis do not affect the verdict. "Process N crashed" in a log counts as :info. The story's times count
+    the clients' events from 0. Key tuples are recognized by a read of [key nil] or a cas of [key [expected
+    new]]. Sets and eventually consistent counters are unknown. So is an invalid history that does not look
+    like a register, unless --model or --initial is given.
+
+    With a class as the model, values are compared as in Python, and [key value] is an ordinary argument. The
+    verdict is unknown if a call changes a container that is a class attribute, or if no order fits and the
+    class has raised an error such as NameError. A class is rejected under 'python -O', which disables assert.
+
+    In etcd's robustness reports, the store starts empty, leases never expire, and a request that returned an
+    error may still take effect. Create revisions, leases and versions are derived from the writes and events.
+    If those lack a revision, a contradiction gives unknown. So does an unknown field.
     """
     if initial and callable(model):
         raise click.UsageError("--initial does not apply to a class: set the initial state in the class")

@@ -215,6 +215,9 @@ class History:
     def check(self, model: str | Callable[[], object]) -> None:
         """Check that some sequential order of the calls, consistent with real time, explains all results.
 
+        A call that has raised ``Rejected`` is ignored. The check does not verify that the model would reject
+        it.
+
         Args:
             model: A class, such as a ``StateMachine``, that has a method for each recorded name and is
                 created without arguments. Or a built-in model: "register" (``read()``, ``write(value)``),

@@ -31,6 +31,13 @@ class LocalCluster:
 
     It has no secret. If ``TERCET_SECRET`` may be set, connect with ``secret=False``.
 
+    The tests that use the fixture ``tercet_cluster`` share one. Its v3 keys and leases are deleted between
+    them, and the revision keeps growing. After a test that enables authentication or changes the number of
+    members, the next test gets a new cluster.
+
+    At the end of such a test, its remaining faults are healed. All members must then serve requests and hold
+    the same data.
+
     Args:
         members: The number of members, 1 to 9. They are named n1, n2, and so on.
         flags: Command-line arguments for every member, such as ``("--quota-backend-bytes", "100000")``.

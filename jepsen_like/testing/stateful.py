@@ -134,6 +134,9 @@ class ClusterMachine(RuleBasedStateMachine):
     linearizability. Your rules call ``run`` to execute async code in the simulation. A rule that is itself
     async raises ``TypeError``.
 
+    Virtual time passes only inside ``run``. Shrinking can take minutes, so the machine prints an error as
+    soon as it finds it.
+
     Attributes:
         members: The number of members, 1 to 9. Set this and the next three in the subclass.
         faults: The faults to inject, as in ``tercet.simulate``.

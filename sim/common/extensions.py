@@ -14,7 +14,16 @@ _PACKAGE: Final = "tercet.sim.applications"
 
 
 class ServerError(RuntimeError):
-    """A real server is not installed, cannot be started, or has exited."""
+    """A real server is not installed, cannot be started, or has exited.
+
+    Tercet looks for ``redis-server`` and ``postgres`` on ``PATH``, and for the latter also in
+    ``/usr/lib/postgresql/*/bin``. ``initdb`` must be next to it. conda-forge's builds work too. Only x86-64
+    is tested.
+
+    PostgreSQL runs with UTF-8 and UTC, and without autovacuum, JIT and ``fsync``. Redis takes no periodic
+    snapshots. While it is idle, an expiry notification can be late. A server that computes for 60 s of real
+    time raises ``ProgramHung`` instead of this error.
+    """
 
 
 def load_extension(name: Literal["stand_ins", "programs", "decoders", "runner"], default: T) -> T:

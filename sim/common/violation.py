@@ -103,6 +103,10 @@ class NothingToCheck(ValueError):
 class PropertyViolation(AssertionError):
     """A run violated a correctness property. ``name`` is the property, such as "linearizability".
 
+    The checkers of a cluster's members raise it too, which means a bug in Tercet. They do not change a run.
+    They do not fail a test with ``lying-disk``, and they stop if members of different incarnations of the
+    cluster talk to each other. A replay and a test with ``@given`` always have them.
+
     Example::
 
         async def read():

@@ -66,7 +66,44 @@ _HINTS = {
 
 
 class Escape(RuntimeError):
-    """A simulated program accessed the real system. The message names the call and the caller."""
+    """A simulated program accessed the real system. The message names the call and the caller.
+
+    It fails the test even if the program catches it. These are not simulated:
+
+    - ``fork``, ``os.posix_spawn``, ``multiprocessing.shared_memory``, children that are not Python, and a
+      ``preexec_fn`` other than ``os.setsid`` and ``os.setpgrp``.
+    - In a function: a process of ``multiprocessing``, ``os.execv`` and ``os._exit``. In the test function
+      itself: any child, and an alarm.
+    - Signals that stop a process, ``os.kill(-1, ...)``, ``signal.pthread_kill``, ``signal.sigwaitinfo``,
+      ``signal.sigtimedwait``, and blocking a signal in a process that has several threads.
+    - Timers that count CPU time, ``faulthandler.dump_traceback_later`` and ``os.abort``.
+    - Starting, changing or stopping a ``time_machine.travel`` during a run.
+    - Changing the user or group, ``os.chroot``, and lowering the limit of memory, CPU time, file size or
+      processes.
+    - In a command line: ``tracemalloc.start``, and options that configure Python's C code, such as ``-O``,
+      ``-b`` and another ``PYTHONHASHSEED``.
+    - ``O_DIRECT``, a write after a hole of more than 256 MiB, named pipes, and devices other than
+      ``/dev/null`` and a command line's standard streams.
+    - Changes through a descriptor from before the run, and ``os.dup2`` with a real descriptor. Writes to
+      standard output and error, pytest's log file, pipes and files without a name are allowed.
+    - Unknown socket options, ``MSG_OOB``, ancillary data, multicast, raw sockets, Unix datagram sockets, and
+      a port shared with ``SO_REUSEPORT``.
+    - ``EPOLLET``, ``os.eventfd``, ``os.memfd_create``, ``os.splice``, terminals, and most of ``fcntl.ioctl``.
+    - Maps of one file in two processes, if either is shared and writable, and a map whose file has become too
+      short.
+    - Subinterpreters, ``sys.set_lazy_imports``, ``sys.remote_exec`` and ``os.statx``.
+    - gevent, eventlet, grpcio, pyzmq, LMDB, ``dbm.gnu`` and ``dbm.ndbm``.
+    - A blocking call in a Trio task, such as ``time.sleep``.
+
+    The barrier for C code needs x86-64 or AArch64, of which only the first is tested. These accesses are not
+    detected:
+
+    - Data that a program leaves in the buffer of a file object from before the run.
+    - Those of threads that were started before the run.
+    - Stores to a real file that was mapped before the run, locks on real files, and the semaphores of
+      ``multiprocessing`` in a function.
+    - What the test or a background thread does after the run, with an object of a program.
+    """
 
 
 _escapes: list[str] | None = None  # escapes of the guarded run; None outside runs

@@ -17,7 +17,12 @@ _OTHER_SITUATIONS_MAX: Final = 50
 
 
 class NeverReached(AssertionError):
-    """No run of a search has reached a situation that the test requires."""
+    """No run of a search has reached a situation that the test requires.
+
+    One run of any example or shard suffices, but each set of ``pytest.mark.parametrize`` must reach the
+    situation. Calls in ``setup`` or in a discarded run do not count. A session with only some of the shards
+    prints "not checked" instead.
+    """
 
 
 def parse_situations(sometimes: Iterable[str]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Let Hypothesis generate simulated runs of a cluster; see ``docs/linearizability.md``."""
+"""Let Hypothesis generate simulated runs of a cluster; see ``docs/campaigns.md``."""
 
 # ruff: noqa: E402 - an old Hypothesis would fail in the imports, without naming the remedy
 from tercet.net.common.optional_libraries import require_recent

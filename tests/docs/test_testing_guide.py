@@ -17,10 +17,10 @@ from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutpu
 from tests.support.paths import ROOT
 from tests.support.user_pytest import apply_diff, assert_report_includes, run_pytest
 
-PAGES = ("testing.md", "search.md", "concepts/simulation.md", "reference/simulated-tests.md")
+PAGES = ("testing.md", "search.md", "failure-reports.md", "concepts/simulation.md")
 GUIDE = "".join((ROOT / "docs" / name).read_text() for name in PAGES)
 
-# The programs of which the guide shows only the output. It includes line numbers of the first.
+# The programs of which the guide shows only the output or the rules. Outputs include line numbers.
 INDEX = '''\
 import json
 import os
@@ -86,6 +86,52 @@ async def test_save(world):
     await world.wait_until_healed()
 """
 
+TEST_BANK = """\
+# test_bank.py
+import tercet
+
+
+async def open_account():
+    async with tercet.connect() as db:
+        if await db.get("owner") is None:
+            await db.put("owner", "Ada")
+            await db.put("balance", "100")
+
+
+@tercet.simulate(members=3, faults="kill")
+async def test_account_has_a_balance(world):
+    await world.host("app").run(open_account)
+    await world.wait_until_healed()
+    async with tercet.connect() as db:
+        assert await db.get("balance") == "100"
+"""
+
+TEST_GREETING = """\
+import logging
+import os
+from pathlib import Path
+
+import pytest
+
+import tercet
+
+
+def greet():
+    logging.warning("hello, %s", Path(os.environ["NAME_FILE"]).read_text())
+
+
+@pytest.fixture
+def name_file(tmp_path, monkeypatch):
+    (tmp_path / "name").write_text("Ada")
+    monkeypatch.setenv("NAME_FILE", str(tmp_path / "name"))
+
+
+@tercet.simulate(faults="none", seeds=3)
+async def test_greets_once(world, name_file, caplog):
+    await world.host("web").run(greet)
+    assert caplog.messages == ["hello, Ada"]
+"""
+
 
 def blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
@@ -98,14 +144,9 @@ def block(language: str, text: str) -> str:
 
 
 def test_each_output_of_the_guide_has_a_test_here() -> None:
-    tested = ("test_starts", "To reproduce", "test_bank", "[searching", "test_save", "0,kill@", "index.py")
+    tested = ("test_starts", "[searching", "test_save", "To reproduce", "index.py", "0,kill@")
     assert blocks("text") == [block("text", text) for text in tested]
     assert blocks("console") == []
-
-
-def test_overview_shows_the_first_test_of_the_guide() -> None:
-    _, _, test = block("python", "# test_starts.py").rpartition("\n\n\n")
-    assert test in (ROOT / "docs" / "ways-to-test.md").read_text()
 
 
 @pytest.mark.costly
@@ -127,11 +168,12 @@ def test_fix_of_the_first_example_passes_only_with_its_fsync(tmp_path: Path) -> 
 
 @pytest.mark.nightly
 def test_bank_fails_with_the_shown_plan_and_generated_names_pass(tmp_path: Path) -> None:
-    for name in ("test_bank.py", "test_names.py"):
-        (tmp_path / name).write_text(block("python", f"# {name}"))
+    (tmp_path / "test_bank.py").write_text(TEST_BANK)
+    (tmp_path / "test_names.py").write_text(block("python", "# test_names.py"))
     output = run_pytest(tmp_path)
     assert "1 failed, 1 passed" in output, output
-    assert_report_includes(output, block("text", "test_bank"))
+    assert "Fails with 1 injected fault:" in output
+    assert "kill app, right after app sends to n1 in open_account at test_bank.py:8, at Put owner" in output
     assert block("text", "0,kill@").strip() in output
     assert "test_any_name_is_stored: 9 runs" in output
 
@@ -222,8 +264,8 @@ def test_progress_example_passes_and_fails_if_the_tasks_stay(tmp_path: Path) -> 
 
 
 @pytest.mark.costly
-def test_example_with_fixtures_passes(tmp_path: Path) -> None:
-    (tmp_path / "test_greeting.py").write_text(block("python", "# test_greeting.py"))
+def test_each_run_gets_new_fixtures(tmp_path: Path) -> None:
+    (tmp_path / "test_greeting.py").write_text(TEST_GREETING)
     assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
 
 

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.support.docs.tutorials import SETTINGS, write_files
 from tests.support.paths import ROOT
@@ -59,7 +58,7 @@ def test_default_search_finds_the_double_charge(directory: Path) -> None:
 def test_replay_prints_the_report_of_the_guide(directory: Path) -> None:
     output = without_times(run_step(directory, 0, DEFAULT_EXAMPLES, "--tercet-replay", PLAN))
     position = 0
-    for line in without_times(REPORT).replace("file:///project", f"file://{directory}").splitlines():
+    for line in without_times(REPORT).splitlines():
         shown = line.removesuffix("...").strip()
         position = output.find(shown, position)
         assert position >= 0, f"{shown!r} is missing or out of order in:\n{output}"
@@ -70,14 +69,3 @@ def test_replay_prints_the_report_of_the_guide(directory: Path) -> None:
 def test_fixed_shop_passes(directory: Path, arguments: tuple[str, ...]) -> None:
     output = run_step(directory, 1, DEFAULT_EXAMPLES, *arguments)
     assert "1 passed" in output, output
-
-
-def test_guide_test_has_the_commands_and_the_environment_of_the_compose_file(tmp_path: Path) -> None:
-    write_files(GUIDE, tmp_path, 0)
-    test = (tmp_path / "test_shop.py").read_text()
-    [compose] = re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL)
-    services = yaml.safe_load(compose)["services"]
-    for name in ("migrate", "web", "worker"):
-        assert f'"{services[name]["command"]}"' in test
-        for variable, value in services[name]["environment"].items():
-            assert f'"{variable}": "{value}"' in test

@@ -141,5 +141,6 @@ def test_zoo_accepts_a_hypothetical_failure_only_with_a_reason() -> None:
 @pytest.mark.costly
 def test_guide_shows_the_outputs_of_its_commands() -> None:
     text = (DOCS / "campaigns.md").read_text()
-    emptied = re.sub(r"```text\n.*?```", "```text\n```", text, flags=re.DOTALL)
+    emptied = re.sub(r"(-->\n\n```text\n).*?```", r"\1```", text, flags=re.DOTALL)
+    assert emptied != text
     assert updated(emptied) == text, "run: python -m tests.tools generate"

@@ -40,9 +40,7 @@ def python_blocks(name: str) -> list[str]:
 
 @pytest.mark.parametrize("examples", [3, nightly(30)])
 def test_strategies_example_of_the_guide_passes(examples: int) -> None:
-    block = next(
-        block for block in python_blocks("docs/linearizability.md") if "def test_linearizable" in block
-    )
+    block = next(block for block in python_blocks("docs/campaigns.md") if "def test_linearizable" in block)
     assert block in (ROOT / "README.md").read_text()
     names: dict[str, object] = {}
     exec(re.sub(r"@settings.*\n", "", block), names)  # a test can have only one such decorator
@@ -52,7 +50,8 @@ def test_strategies_example_of_the_guide_passes(examples: int) -> None:
 @pytest.mark.parametrize("name", ["test_leader_loses_power", "test_counter_is_linearizable", "TestRevisions"])
 def test_guide_example_passes(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / f"guide_{name}.py"
-    path.write_text(next(block for block in python_blocks("docs/linearizability.md") if name in block))
+    blocks = python_blocks("docs/campaigns.md") + python_blocks("docs/histories.md")
+    path.write_text(next(block for block in blocks if name in block))
     spec = spec_from_file_location(path.stem, path)
     assert spec is not None and spec.loader is not None
     monkeypatch.setitem(sys.modules, path.stem, module := module_from_spec(spec))
@@ -61,13 +60,13 @@ def test_guide_example_passes(name: str, tmp_path: Path, monkeypatch: pytest.Mon
     (test().runTest if isinstance(test, type) else test)()
 
 
-def test_readme_shows_lines_of_the_report_for_its_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guide_shows_lines_of_the_report_for_its_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     def masked(text: str) -> str:
         return " ".join(re.sub(r"\d+|follower|leader", "#", text).split())
 
     monkeypatch.setattr(implementation, "_SHRINK_RUNS", 1)
     [(bug, shown)] = re.findall(
-        r"planted bug `(.+?)`.*?```text\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
+        r"planted bug `(.+?)`.*?```text\n(.*?)```", (ROOT / "docs/campaigns.md").read_text(), re.DOTALL
     )
     report = search_hypothesis(bug, 1, cpu_seconds=300, reports=True).report
     for part in re.split(r"\n|\.\.\.", shown):

@@ -16,7 +16,6 @@ from tests.support.paths import DOCS
 PAGE = DOCS / "campaigns.md"
 #: The first and the last line of each excerpt, by the name in its marker.
 _EXCERPTS = {
-    "failure": r"^seed \d+: invalid .*?^  report: [^\n]*",
     "summary": r"^\d+ runs?: .*?^coverage: [^\n]*",
     "timeline": r"^(?:[^\n]*\n){3}>[^\n]*VIOLATION: [^\n]*",
 }

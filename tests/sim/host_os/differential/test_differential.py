@@ -12,7 +12,7 @@ The programs are the tables of the TOML files in this directory. A table has the
 | ``python`` | The oldest version that can run the program, such as ``[3, 14]``. |
 | ``refused`` | The simulator raises an ``Escape`` that matches this regular expression. |
 | ``remedy`` | With ``refused``: a command that follows the message's advice, and behaves like Python. |
-| ``differs`` | The words with which docs/reference/simulated-hosts.md explains a known difference. |
+| ``differs`` | The words with which docs/simulated-hosts.md explains a known difference. |
 | ``simulated`` | With ``differs``: a regular expression for the output, or for the error of the test. |
 """
 
@@ -64,7 +64,7 @@ PROGRAMS_IN_CI = {
     "startup.module",
     "warnings.shown_once_in_each_process",
 }
-REFERENCE = Path(__file__).parents[4] / "docs" / "reference" / "simulated-hosts.md"
+REFERENCE = Path(__file__).parents[4] / "docs" / "simulated-hosts.md"
 #: The lines of a traceback, other than its exceptions. Programs print the frames that matter to them.
 TRACEBACK_FRAMES = re.compile(r"^(Traceback \(most recent call last\):|  .*)\n", re.MULTILINE)
 ADDRESS = re.compile(r"0x[0-9a-f]{6,}")

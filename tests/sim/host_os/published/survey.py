@@ -1,4 +1,4 @@
-"""More published packages under faults. docs/reference/simulated-hosts.md reports the results."""
+"""More published packages under faults. tests/upstream/findings/README.md lists the bugs."""
 
 from __future__ import annotations
 

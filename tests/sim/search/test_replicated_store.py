@@ -1,37 +1,32 @@
-"""Follow the tutorial "Find a bug in your own system".
-
-To write its files after a number of its patches: python -m tests.docs.test_find_a_bug PATCHES DIRECTORY
-"""
+"""One simulated test finds a missing fsync and a primary without fencing, in a store on asyncio."""
 
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.docs.tutorials import SETTINGS, write_files
-from tests.support.paths import ROOT
 from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.user_pytest import run_pytest
 
 pytestmark = pytest.mark.costly
 
-GUIDE = (ROOT / "docs" / "find-a-bug.md").read_text()
+PROGRAMS = Path(__file__).with_name("replicated_store.md").read_text()
 DEFAULT_EXAMPLES = 100
 
 
 def run_step(directory: Path, patches: int, examples: int) -> str:
-    write_files(GUIDE, directory, patches)
+    write_files(PROGRAMS, directory, patches)
     (directory / "conftest.py").write_text(SETTINGS.format(examples))
     return run_pytest(directory)
 
 
 @pytest.fixture(scope="module")
 def without_fsync(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
-    directory = tmp_path_factory.mktemp("tutorial")
+    directory = tmp_path_factory.mktemp("store")
     return directory, run_step(directory, 0, 500)
 
 
@@ -77,7 +72,3 @@ def test_primary_without_fencing_is_found(tmp_path: Path) -> None:
 def test_fixed_store_passes(patches: int, examples: int, tmp_path: Path) -> None:
     output = run_step(tmp_path, patches, examples)
     assert "1 passed" in output, output
-
-
-if __name__ == "__main__":
-    write_files(GUIDE, Path(sys.argv[2]), int(sys.argv[1]))
