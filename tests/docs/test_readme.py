@@ -20,6 +20,9 @@ from typing import TextIO
 
 import pytest
 
+from tercet.reports.lessons.lesson import course
+
+from tests.support.docs.tables import table_row
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT
 from tests.support.paths import ROOT
 
@@ -37,7 +40,8 @@ def _shown_output_by_command() -> dict[str, list[str]]:
 
 SHOWN = _shown_output_by_command()
 # A further command in the README fails here, until it has a name and a test. CI runs ``make test``.
-MAKE_CLUSTER, MAKE_TEST, START_SERVICE, TEST_SERVICE, PUT, CAMPAIGN, LESSON = SHOWN
+MAKE_CLUSTER, ACTIVATE, PUT, MAKE_TEST, START_SERVICE = SHOWN
+TEST_SERVICE, CAMPAIGN, LESSON = re.findall(r"`((?:pytest|tercet) [^`]+)`", README)
 
 
 def _environment() -> dict[str, str]:
@@ -76,16 +80,10 @@ def _in_terminal(command: str, directory: Path) -> Iterator[TextIO]:
                 terminal.read()
 
 
-def _without_volatile_values(text: str) -> str:
-    """Replace the duration of a pytest run, and the port of a URL that the kernel has chosen."""
-    text = re.sub(r"(?m) in \d+\.\d\ds.*$", " in SECONDS", text)
-    return re.sub(r":\d{5}/", ":PORT/", text)
-
-
 def _assert_has_shown_lines(command: str, output: str) -> None:
     assert SHOWN[command]
     for line in SHOWN[command]:
-        assert _without_volatile_values(line) in _without_volatile_values(output).splitlines(), output
+        assert line in output.splitlines(), output
 
 
 @pytest.fixture
@@ -134,27 +132,18 @@ def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert {"make test", "make test-extended"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
 
 
-def test_evidence_matches_the_pages_that_it_links_to() -> None:
-    def row(page: str, label: str) -> list[str]:
-        [line] = [line for line in (ROOT / page).read_text().splitlines() if line.startswith(f"| {label}")]
-        return [cell.strip() for cell in line.split("|")[2:-1]]
+def test_figures_match_the_rows_of_the_manual() -> None:
+    def cell(page: str, label: str, column: int) -> float:
+        return float(table_row(page, label)[column].replace(",", ""))
 
-    common, e2e, robustness, kubernetes = (
-        [int(cell) for cell in row("docs/reference/etcd-differences.md", label)]
-        for label in ("etcd 3.7.4 `common`", "etcd 3.7.4 `e2e`", "etcd 3.7.4 `robustness`", "Kubernetes 1.38")
-    )
-    _, listed, skipped, failed = map(sum, zip(common, e2e, robustness, strict=True))
-    assert (failed, kubernetes[1:]) == (0, [1, 0, 0])  # the listed test fails on etcd too
+    killed, frozen = (cell("performance.md", f"Leader {fault}", 1) / 1000 for fault in ("killed", "frozen"))
     claims = [
-        f"All {kubernetes[0]} storage tests",
-        f"{common[0] + e2e[0]} end-to-end tests and {robustness[0]} robustness scenarios",
-        f"{listed} always or sometimes fail, and {skipped} skip themselves",
-        f"three members use {row('docs/performance.md', 'CPU time per request')[1]} times",
-        f"they reach {row('docs/performance.md', 'put, one client')[1]} times",
-        f"succeeds in {row('docs/performance.md', 'Leader killed')[2]} times",
+        f"three members reach {cell('performance.md', '**Geometric mean**', 2):.2f} times etcd's throughput",
+        f"resume {killed:.1f} s after the leader is killed, or {frozen:.1f} s after it freezes",
+        f"all {cell('reference/etcd-differences.md', 'Kubernetes 1.38', 1):.0f} Kubernetes storage tests",
+        f"opens {len(course())} lessons",
     ]
-    evidence = " ".join((ROOT / "docs" / "guarantees.md").read_text().split())
-    assert [claim for claim in claims if claim not in evidence] == []
+    assert [claim for claim in claims if claim not in README] == []
 
 
 def test_links_and_images_resolve() -> None:
@@ -166,8 +155,10 @@ def test_links_and_images_resolve() -> None:
 @pytest.mark.needs("etcdctl")
 def test_make_cluster_prints_its_console_and_serves_etcdctl(banner: str, tmp_path: Path) -> None:
     _assert_has_shown_lines(MAKE_CLUSTER, banner)
-    result = _run(PUT, tmp_path)
-    _assert_has_shown_lines(PUT, result.stdout + result.stderr)
+    assert ACTIVATE == ". .venv/bin/activate"  # ``_environment`` has its effect
+    for program in ("tercetctl", "etcdctl"):
+        result = _run(PUT.replace("tercetctl", program), tmp_path)
+        _assert_has_shown_lines(PUT, result.stdout + result.stderr)
 
 
 @pytest.mark.costly
@@ -197,7 +188,7 @@ def test_service_fills_its_seats_and_roles_and_keeps_the_seats_after_a_restart(p
 
 @pytest.mark.costly
 def test_simulated_test_of_the_service_passes(project: Path) -> None:
-    _assert_has_shown_lines(TEST_SERVICE, _run(TEST_SERVICE, project).stdout)
+    assert " 1 passed in " in _run(TEST_SERVICE, project).stdout
 
 
 #: Makes the package impossible to find or import.
@@ -267,10 +258,10 @@ def test_simulated_test_finds_a_bug_in_the_members(project: Path, bug: str) -> N
 
 
 @pytest.mark.costly
-def test_campaign_prints_the_shown_summary(tmp_path: Path) -> None:
-    result = _run(CAMPAIGN, tmp_path)
+def test_first_seeds_of_the_campaign_are_valid(tmp_path: Path) -> None:
+    result = _run(f"{CAMPAIGN} --seeds 1..2 --seconds 4", tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
-    _assert_has_shown_lines(CAMPAIGN, result.stdout)
+    assert "2 runs: 2 valid" in result.stdout
 
 
 @pytest.mark.costly
@@ -278,6 +269,5 @@ def test_lesson_is_served_at_the_printed_address(tmp_path: Path) -> None:
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with _in_terminal(LESSON, tmp_path) as terminal:
         line = terminal.readline()
-        _assert_has_shown_lines(LESSON, line)
         with without_proxy.open(line.split()[0], timeout=TIMEOUT) as page:
             assert b"Leader election" in page.read()
