@@ -119,8 +119,8 @@ EXAMPLES = {
 
 
 def test_table_says_nothing_exactly_where_the_examples_need_no_remedy() -> None:
-    text = (ROOT / "docs/reference/state-machines.md").read_text()
-    table = text.partition("## Changes of a class\n\n")[2].partition("\n\n")[0]
+    text = (ROOT / "docs/class-changes.md").read_text()
+    table = text[text.index("| Change | What it needs |") :].partition("\n\n")[0]
     for row, (start, examples) in zip(table.splitlines()[2:], EXAMPLES.items(), strict=True):
         change, needs = row.strip("| ").split(" | ")
         assert change.startswith(start)

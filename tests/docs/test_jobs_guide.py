@@ -18,11 +18,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import tercet
 from tercet.net.statemachine.jobs import options
-from tercet.net.statemachine.jobs.stored import stored_job_tables
 
 from tests.support.docs.recipes import cluster, load, run_worker
 from tests.support.e2e.processes import TIMEOUT, free_ports
-from tests.support.net.statemachine.harness import Harness
 from tests.support.paths import DOCS
 
 GUIDE = (DOCS / "jobs.md").read_text()
@@ -55,44 +53,6 @@ async def test_hung_parcel_is_retried_only_with_a_timeout(
             await db.call(recipe.Shop.order, 1, "Oak Street")
         await trio.sleep(40)
     assert attempts == [(1, "Elm Street")] * expected_attempts
-
-
-def test_codes_go_first_and_only_unconfirmed_users_are_reminded() -> None:
-    mail = load(source_with("Mail")).Mail()
-    mail.outbox.add(("cy", "news"), "")
-    mail.sign_up("ann", "12")
-    mail.sign_up("bob", "34")
-    assert list(iter(mail.outbox.start_attempt, None)) == [("ann", "code"), ("bob", "code"), ("cy", "news")]
-    mail.confirm("ann")
-    mail.advance_time(24 * 60 * 60)
-    assert list(iter(mail.outbox.start_attempt, None)) == [("bob", "reminder")]
-
-
-@pytest.mark.parametrize(("limit", "started"), [(None, [0, 3]), (2, [0, 1, 3])])
-def test_limit_applies_to_one_site(limit: int | None, started: list[int]) -> None:
-    hosting = load(source_with("Hosting")).Hosting()
-    hosting.set_limit("blog", limit)
-    for number, site in enumerate(["blog", "blog", "blog", "wiki"]):
-        hosting.deploy(number, site)
-    assert list(iter(hosting.deployments.start_attempt, None)) == started
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("has_gpu", [True, False])
-@simulate_once
-async def test_large_video_needs_a_gpu(world: tercet.SimulatedWorld, has_gpu: bool) -> None:
-    encoded: set[str] = set()
-
-    async def encode(name: str, _height: int, _held: tercet.Attempt) -> None:
-        encoded.add(name)
-
-    recipe = load(source_with("Studio"), encode=encode)
-    async with cluster(world, recipe.Studio) as db:
-        world.host("worker", run_worker, recipe, has_gpu)
-        await db.call(recipe.Studio.upload, "large", 2160)
-        await db.call(recipe.Studio.upload, "small", 720)
-        await trio.sleep(2)
-    assert encoded == ({"large", "small"} if has_gpu else {"small"})
 
 
 class CardDeclined(Exception):
@@ -176,21 +136,6 @@ async def test_wait_ends_with_its_own_job(world: tercet.SimulatedWorld) -> None:
             await db.call(recipe.Pages.cancel, "draft")
         await expect("home", "HOME")  # it has already ended
         await expect("unknown", None)
-
-
-def test_schedule_survives_a_slow_import_and_a_failed_one() -> None:
-    hour = 60 * 60
-    catalog = load(source_with("Catalog")).Catalog()
-    catalog.advance_time(hour)
-    assert catalog.imports.start_attempt() == "prices"
-    assert catalog.imports["prices"] % hour == 0
-    catalog.advance_time(hour)
-    catalog.imports.finish_attempt("prices")
-    assert not catalog.imports
-    catalog.advance_time(hour)
-    catalog.imports.fail("prices", "no response")
-    catalog.advance_time(hour)
-    assert catalog.imports.start_attempt() == "prices"
 
 
 class Albums(tercet.StateMachine):
@@ -376,27 +321,8 @@ async def test_full_database_rejects_the_writes_of_a_task_that_need_space(
     await world.host("n1").run(service)
 
 
-def test_timer_moves_all_rows_in_order() -> None:
-    class Warehouse(tercet.StateMachine):
-        unsent: tercet.Table[int, str]
-
-        @tercet.command
-        def fill(self) -> None:
-            self.unsent.update(dict.fromkeys(range(250), "Elm Street"))
-
-    leader = Harness(Warehouse)
-    leader.call("fill")
-    assert not leader.deploy(load(source_with("Warehouse")).Warehouse)
-    for _ in range(2):
-        leader.time += 1
-        leader.run()
-    parcels = stored_job_tables(leader.member.custom.groups, "warehouse")["parcels"]
-    assert list(parcels.keys_in("ready")) == list(range(250))
-
-
 def test_limits_and_defaults_match_the_code() -> None:
     defaults = tercet.job_options()
     assert f"After {defaults.max_attempts} attempts" in GUIDE
     assert f"up to {defaults.max_backoff / 60:g} to" in GUIDE
     assert f"at most {options.SLOTS_MAX:,} slots and {options.LABELS_MAX} labels" in GUIDE
-    assert f"at most {options.NAME_BYTES_MAX} bytes" in GUIDE

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 
 import pytest
@@ -16,7 +15,7 @@ from tests.support.paths import DOCS
 pytestmark = pytest.mark.costly
 
 *ASYNC_BLOCKS, BLOCKING = re.findall(r"```python\n(.*?)```", (DOCS / "mirrors.md").read_text(), re.DOTALL)
-RECIPE = load("\n".join(ASYNC_BLOCKS), math=math)
+RECIPE = load("\n".join(ASYNC_BLOCKS))
 simulate_once = tercet.simulate(members=1, clients=1, machines=[RECIPE.Flags], faults="none", seeds=0)
 
 

@@ -33,7 +33,7 @@ from tests.support.e2e.shop_commands import ctl
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.costly
-GUIDE = Path(__file__).parents[2] / "docs" / "state-machine-operations.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "inspect.md"
 ALERTS = Path(__file__).parents[2] / "packaging" / "monitoring" / "alerts.yml"
 
 

@@ -1,4 +1,4 @@
-"""State machines on real members: inspection, metrics, backups (``docs/state-machine-operations.md``)."""
+"""State machines on real members: inspection, metrics, backups (``docs/inspect.md``)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.e2e.shop_commands import ctl, order, run
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.reports.browser import Browser
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "state-machine-operations.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs" / "inspect.md").read_text()
 MARKUP = "<img src=x onerror=\"document.title='taken'\">"
 TEXT = "document.getElementById('view').innerText"
 

@@ -51,12 +51,12 @@ def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, 
         member.stop(signal.SIGKILL)
         member.start()
         cluster.wait_healthy()
-        request = {"machine": "counter", "method": "add", "arguments": '["ann"]'}
+        request = {"machine": "counter", "method": "add", "arguments": '["bob"]'}
         assert member.http("/v3/machine/call", request)["result"] == "3"
         assert "Snapshot saved" in ctl(member, "snapshot", "save", str(tmp_path / "saved"))
     ctl(member, "snapshot", "restore", str(tmp_path / "saved"), "--data-dir", str(tmp_path / "two" / "n1"))
     with Cluster(tmp_path / "two", flags=("--machine", machine)) as cluster:
-        assert ctl(cluster.members[0], "call", "counter.read", "ann") == "3\n"
+        assert ctl(cluster.members[0], "call", "counter.read", "bob") == "3\n"
 
 
 @pytest.mark.costly

@@ -26,6 +26,14 @@ class Mirror(Generic[K, V]):
 
     A failure never cancels the block. The mirror keeps trying, and its reads raise the cause.
 
+    It loads its table again when its client moves to another member. It also does so if it is behind by more
+    changes than the table has rows, and by more than 4,096. If such loads keep failing, it pauses for up to
+    10 s between them.
+
+    If a confirmation of the copy is late, the client tests the other members, and moves if one of them is
+    clearly faster. The age uses the monotonic clock, which may not count the time for which a host is
+    suspended.
+
     Example::
 
         class Shop(tercet.StateMachine):

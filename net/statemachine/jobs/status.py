@@ -41,6 +41,15 @@ class JobStatus:
         postponements: How often the job was postponed since it was added, retried or started anew.
         runs_again: It is running, and ``JobTable.add_or_update`` has given it a value for another run.
 
+    Errors:
+        ``error`` has the leaves of an exception group, each followed by its causes. It describes up to four
+        exceptions, and counts the others. After an interrupted attempt, the earlier error follows the new
+        one. The traceback is in the worker's log.
+
+    Blockers:
+        ``blocker`` may name a deleted job whose cancelled task has not ended. It can be unknown after the
+        group's limit was lowered.
+
     Example::
 
         class Shop(tercet.StateMachine):

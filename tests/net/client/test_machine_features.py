@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import trio
@@ -18,9 +17,6 @@ from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evaluator import call_runner
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
-from tests.support.snippets import run_snippet
-
-GUIDE = Path(__file__).parents[3] / "docs" / "state-machine-features.md"
 
 
 @dataclass
@@ -63,14 +59,6 @@ class Counter(tercet.StateMachine):
 
 
 OPTIONS = {"machines": (definition_of(Counter),)}
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("block", range(6))
-def test_guide_example_runs(block: int) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert len(blocks) == 6
-    run_snippet(GUIDE.name, blocks[block])
 
 
 def lose_responses(patch: pytest.MonkeyPatch, then: Callable[[], object] = lambda: None) -> None:

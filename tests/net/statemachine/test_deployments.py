@@ -7,7 +7,6 @@ import re
 import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -19,8 +18,9 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.statemachine.harness import world_for_broken_class
+from tests.support.paths import DOCS
 
-GUIDE = Path(__file__).parents[3] / "docs" / "state-machines.md"
+GUIDE = "\n".join((DOCS / page).read_text() for page in ("state-machines.md", "class-changes.md"))
 HOURS_8 = 8 * 3600
 
 
@@ -85,53 +85,84 @@ async def test_call_to_members_without_classes_names_the_argument(world: tercet.
 
 
 def load_guide(text: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """Execute the Python blocks of the guide as one module."""
+    """Execute the Python blocks of the guide as one module, except for programs and separate files."""
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     module = ModuleType("guide")
     monkeypatch.setitem(sys.modules, "guide", module)
-    source = "\n".join(block for block in blocks if "from counter import" not in block)
+    source = "\n".join(block for block in blocks if not re.search(r"^(async with|# \w+\.py)", block, re.M))
     exec(compile(source, "guide", "exec", dont_inherit=True), vars(module))
     return module
 
 
 @pytest.mark.costly
 def test_guide_tests_pass_as_printed(monkeypatch: pytest.MonkeyPatch) -> None:
-    guide = load_guide(GUIDE.read_text(), monkeypatch)
+    guide = load_guide(GUIDE, monkeypatch)
     guide.test_no_vote_is_lost()
     guide.test_upgrade_keeps_the_votes()
     guide.test_price_becomes_cents()
 
 
-@pytest.mark.costly
-def test_guide_changes_a_stored_class_without_rejected_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    load_guide(GUIDE.read_text(), monkeypatch).test_both_versions_can_call()
+#: Version 1 of the guide's catalog. Its methods take and return the class ``Argument``.
+FIRST_CATALOG = """
+```python
+@dataclass
+class OldProduct:
+    euros: float
+
+
+class OldCatalog(tercet.StateMachine, name="catalog"):
+    products: tercet.Table[str, OldProduct]
+
+    @tercet.command
+    def put(self, name: str, offer: Argument) -> None:
+        self.products[name] = OldProduct(offer.euros)
+
+    @tercet.query
+    def get(self, name: str) -> Argument:
+        return Argument(self.products[name].euros)
+```
+"""
 
 
 @pytest.mark.costly
-def test_guide_can_introduce_the_class_for_callers_in_version_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    text = GUIDE.read_text()
-    version_1 = text[text.index("class Catalog(") : text.index("class ProductV2")]
-    guide = load_guide(text.replace(version_1, version_1.replace("Offer", "Product")), monkeypatch)
+@pytest.mark.parametrize("old_argument", ["Offer", "OldProduct"])
+def test_guide_changes_a_stored_class_without_rejected_calls(
+    old_argument: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = load_guide(GUIDE + FIRST_CATALOG.replace("Argument", old_argument), monkeypatch)
+    old_offer = getattr(guide, old_argument)
 
+    @tercet.simulate(members=3, machines=[guide.OldCatalog], seeds=1)
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=600) as db:
-            await db.call(guide.CatalogV2.put, "tea", guide.Offer(1.5))
-            await world.deploy(guide.CatalogV2)
-            await db.call(guide.Catalog.put, "jam", guide.Product(2.5))
-            assert await db.call(guide.Catalog.get, "tea") == guide.Product(1.5)
-            assert await db.call(guide.CatalogV2.get, "jam") == guide.Offer(2.5)
+            await db.call(guide.Catalog.put, "tea", guide.Offer(1.5))
+            await world.deploy(guide.Catalog)
+            await db.call(guide.OldCatalog.put, "jam", old_offer(2.5))
+            for name, euros in {"tea": 1.5, "jam": 2.5}.items():
+                assert await db.call(guide.OldCatalog.get, name) == old_offer(euros)
+                assert await db.call(guide.Catalog.get, name) == guide.Offer(euros)
 
-    tercet.SimulatedWorld(1, members=3, machines=[guide.Catalog]).run(test)
+    test()
 
 
 @pytest.mark.costly
 def test_guide_rolls_back_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    load_guide(GUIDE.read_text(), monkeypatch).test_rollback_keeps_the_orders()
+    guide = load_guide(GUIDE, monkeypatch)
+
+    @tercet.simulate(members=3, machines=[guide.ShopV1], seeds=1)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=600) as db:
+            tea = await db.call(guide.ShopV1.buy, "ann", guide.PricedOrder("tea", 1.5))
+            await world.deploy(guide.Shop)
+            await world.deploy(guide.ShopV3)
+            assert await db.call(guide.ShopV3.buy, "ann", guide.PricedOrder("jam", 2)) == tea
+
+    test()
 
 
 @pytest.mark.costly
 def test_guide_test_fails_without_the_idempotency_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    text = GUIDE.read_text().replace(", idempotency_key=socket.gethostname()", "")
+    text = GUIDE.replace(", idempotency_key=socket.gethostname()", "")
     with pytest.raises(AssertionError) as caught:
         load_guide(text, monkeypatch).test_no_vote_is_lost()
     assert re.search(r"Fails with 1 injected fault:\n.* kill c", caught.value.__notes__[-1])
@@ -140,7 +171,7 @@ def test_guide_test_fails_without_the_idempotency_key(monkeypatch: pytest.Monkey
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", ["test_no_vote_is_lost", "test_upgrade_keeps_the_votes"])
 def test_guide_test_passes_the_default_search(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    text = re.sub(r", seeds=\d+", "", GUIDE.read_text())
+    text = re.sub(r", seeds=\d+", "", GUIDE)
     getattr(load_guide(text, monkeypatch), name)()
 
 
@@ -296,7 +327,7 @@ def test_history_of_a_machine_with_time_or_randomness_has_no_false_violation() -
 def test_new_class_is_callable_after_a_deployment_during_a_pause(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    guide = load_guide(GUIDE.read_text(), monkeypatch)
+    guide = load_guide(GUIDE, monkeypatch)
 
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=600) as db:

@@ -165,7 +165,7 @@ class Release:
 
 
 class Model:
-    """The rules of docs/reference/state-machines.md. It converts all values at once, with no stored form."""
+    """The rules of docs/class-changes.md. It converts all values at once, with no stored form."""
 
     def __init__(self) -> None:
         self.version = 1

@@ -1,4 +1,4 @@
-"""The job table of ``docs/state-machine-operations.md``, one with string keys and one with a rate."""
+"""The job table of ``docs/inspect.md``, one with string keys and one with a rate."""
 
 from __future__ import annotations
 

@@ -21,6 +21,9 @@ _PAUSED_GROUP: Final = text_flag("group", "this group instead of the whole table
 _BULK: Final = (
     "Keys are JSON, as 'machine jobs' shows them. Without keys, changes all jobs that 'machine jobs' lists\n"
     "for the same --state and --group, except those whose state changes meanwhile, and prints their count."
+    "\n\nThat also requires the permission to list jobs. Each key succeeds or fails\n"
+    "independently. Together with keys, --state is a condition. Quote a string key that looks\n"
+    "like JSON twice: '\"17\"'."
 )
 _REPLACE: Final = bool_flag("replace", "first delete the data that the target name already has")
 
@@ -30,6 +33,7 @@ MACHINE: Final = Command(
     long=(
         "Inspects and manages user state machines on any member, without running their code. Inspecting\n"
         "requires read permission on the prefix machine/NAME/. Use -w json for scripts.\n\n"
+        "Programs get the same data from tercetpb.Machines/Inspect, or POST /v3/machine/inspect.\n\n"
         "'tercetctl call' lists the state machines and calls their methods."
     ),
     children=(
@@ -41,6 +45,9 @@ MACHINE: Final = Command(
                 "Shows the active version, the size and the fields of a state machine. With a field,\n"
                 "shows its value, or the items of a table in key order. Values are JSON, and a long\n"
                 "one ends with '...(cut)'.\n\n"
+                "Values appear as they are stored, so they may still need a conversion. With -w json, the\n"
+                "progress of conversions is in 'rewrites'. In --prefix, the quotes of a string key are\n"
+                "optional, and ann does not select anna.\n\n"
                 "$ machine show counter\n$ machine show counter votes --limit 10"
             ),
             flags=(*_PAGING, _PREFIX),
@@ -54,6 +61,12 @@ MACHINE: Final = Command(
                 "Lists jobs with their states, ages, obstacles, attempts, nodes and last errors. -w json\n"
                 "adds their values. If --prefix selects one job, also explains why it is not running, and\n"
                 "lists the workers that could take it. 'machine show' counts the jobs in each state.\n\n"
+                "Jobs are in key order. With --state, scheduled jobs are sorted by due time, ready ones\n"
+                "by label and group, and running ones by worker. The node is that of the running attempt,\n"
+                "or else of the last failed one. Ages depend on this computer's clock.\n\n"
+                "Warnings name the ten oldest cancelled tasks that still have a slot, and cover the first\n"
+                "256 labels of ready jobs. With --group, and in 'machine groups', a page skips at most\n"
+                "10,000 rows. It can therefore be empty, and still tell you to continue.\n\n"
                 "$ machine jobs shop parcels --state failed\n$ machine jobs shop parcels --prefix 17"
             ),
             flags=(*_PAGING, _PREFIX, *_JOB_SELECTION),
@@ -179,6 +192,11 @@ MACHINE: Final = Command(
                 "Verifies a file of 'machine export' and loads it. The state machine is unavailable until\n"
                 "the import ends. Run the command again to finish an interrupted import, or abandon it with\n"
                 "'machine delete'. Requires the root role."
+                "\n\nThe file may be compressed with gzip, bzip2 or xz. Line ends, blank lines and a byte\n"
+                "order mark do not affect the checksum. A target that has only its initial values is\n"
+                "overwritten. An older state is upgraded as usual. The import is rejected if a deployed\n"
+                "class cannot read the state. In a full database it stops: run it again once there is\n"
+                "space."
             ),
             flags=(_REPLACE,),
             is_ours=True,
@@ -190,6 +208,8 @@ MACHINE: Final = Command(
             long=(
                 "Gives a stored state a new name. It is unavailable meanwhile, and calls to the old name\n"
                 "fail from then on. Permissions are not changed. Requires the root role."
+                "\n\nA target that has data needs --replace. The rename is rejected if a deployed class\n"
+                "cannot read the state. To undo it, rename the state back."
             ),
             flags=(_REPLACE,),
             is_ours=True,

@@ -1,4 +1,4 @@
-"""A model of a job table, after ``docs/reference/api/jobs.md``. It has no indexes, and searches all jobs.
+"""A model of a job table, after ``docs/job-rules.md``. It has no indexes, and searches all jobs.
 
 It predicts everything except the jitter of a backoff. ``reached`` collects the names of the situations that
 have occurred, so that a test can require them. A command that raises changes nothing.

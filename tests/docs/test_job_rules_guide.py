@@ -1,4 +1,4 @@
-"""Run the examples of ``docs/job-controls.md`` as written."""
+"""Run the examples of ``docs/job-rules.md`` as written."""
 
 from __future__ import annotations
 
@@ -12,17 +12,56 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.statemachine.jobs import options
 
-from tests.support.docs.recipes import cluster, load
+from tests.support.docs.recipes import cluster, load, run_worker
 from tests.support.paths import DOCS
 
-GUIDE = (DOCS / "job-controls.md").read_text()
+GUIDE = (DOCS / "job-rules.md").read_text()
 BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 DAY = 24 * 60 * 60
 
 
 def source_with(text: str) -> str:
     return "\n".join(block for block in BLOCKS if text in block)
+
+
+def test_codes_go_first_and_only_unconfirmed_users_are_reminded() -> None:
+    mail = load(source_with("Mail")).Mail()
+    mail.outbox.add(("cy", "news"), "")
+    mail.sign_up("ann", "12")
+    mail.sign_up("bob", "34")
+    assert list(iter(mail.outbox.start_attempt, None)) == [("ann", "code"), ("bob", "code"), ("cy", "news")]
+    mail.confirm("ann")
+    mail.advance_time(24 * 60 * 60)
+    assert list(iter(mail.outbox.start_attempt, None)) == [("bob", "reminder")]
+
+
+@pytest.mark.parametrize(("limit", "started"), [(None, [0, 3]), (2, [0, 1, 3])])
+def test_limit_applies_to_one_site(limit: int | None, started: list[int]) -> None:
+    hosting = load(source_with("Hosting")).Hosting()
+    hosting.set_limit("blog", limit)
+    for number, site in enumerate(["blog", "blog", "blog", "wiki"]):
+        hosting.deploy(number, site)
+    assert list(iter(hosting.deployments.start_attempt, None)) == started
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("has_gpu", [True, False])
+@tercet.simulate(faults="none", seeds=0)
+async def test_large_video_needs_a_gpu(world: tercet.SimulatedWorld, has_gpu: bool) -> None:
+    encoded: set[str] = set()
+
+    async def encode(name: str, _height: int, _held: tercet.Attempt) -> None:
+        encoded.add(name)
+
+    recipe = load(source_with("Studio"), encode=encode)
+    async with cluster(world, recipe.Studio) as db:
+        world.host("worker", run_worker, recipe, has_gpu)
+        await db.call(recipe.Studio.upload, "large", 2160)
+        await db.call(recipe.Studio.upload, "small", 720)
+        await trio.sleep(2)
+    assert encoded == ({"large", "small"} if has_gpu else {"small"})
 
 
 def starts_within(hooks: tercet.StateMachine, seconds: int) -> list[int]:
@@ -129,8 +168,33 @@ def test_missed_times_merge_and_an_unknown_chore_fails() -> None:
         trio.run(recipe.do_chore, "archive", 0, None)
 
 
+def test_schedule_survives_a_slow_import_and_a_failed_one() -> None:
+    class Catalog(tercet.StateMachine):
+        imports: tercet.JobTable[str, float] = tercet.job_options(periodic={"prices": "0 * * * *"})
+
+    hour = 60 * 60
+    catalog = Catalog()
+    catalog.advance_time(hour)
+    assert catalog.imports.start_attempt() == "prices"
+    assert catalog.imports["prices"] % hour == 0
+    catalog.advance_time(hour)
+    catalog.imports.finish_attempt("prices")
+    assert not catalog.imports
+    catalog.advance_time(hour)
+    catalog.imports.fail("prices", "no response")
+    catalog.advance_time(hour)
+    assert catalog.imports.start_attempt() == "prices"
+
+
 def test_query_gives_the_obstacles_of_one_document() -> None:
-    scans = load(source_with("Scans")).Scans()
+    class Scans(tercet.StateMachine):
+        pages: tercet.JobTable[tuple[str, int], str]
+
+        @tercet.query
+        def read_obstacles(self, document: str) -> dict[int, str | None]:
+            return {key[1]: self.pages.status(key).waits_for for key in self.pages.keys(prefix=(document,))}
+
+    scans = Scans()
     scans.pages.add(("atlas", 1), "")
     scans.pages.add(("atlas", 2), "", delay=60)
     scans.pages.add(("memo", 1), "", delay=60)
@@ -140,3 +204,4 @@ def test_query_gives_the_obstacles_of_one_document() -> None:
 
 def test_defaults_match_the_code() -> None:
     assert f"After {tercet.job_options().max_postponements:,} postponements" in GUIDE
+    assert f"at most {options.NAME_BYTES_MAX} bytes" in GUIDE
