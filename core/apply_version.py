@@ -34,7 +34,9 @@ RAISED_REVISION: Final = 11
 #: The removal of a member stores whether it is a repair (``members.RemovalReason``).
 REMOVAL_REASONS: Final = 11
 #: The versions that this build can apply. Only those on which code branches have a name.
-#: docs/reference/members.md lists what each one changed.
+#: The others only keep older builds out of a cluster, because those lack a feature that this build has at
+#: every version: batched commands with ``idempotency_key`` or ``held`` (5), job tables (6), the check of
+#: stored enums (7), the rows of job controls (8), and the leader's notice to a follower that lags (10).
 SUPPORTED: Final = range(INITIAL, REMOVAL_REASONS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.

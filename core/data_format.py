@@ -12,7 +12,8 @@ from .errors import Rejected
 #: The version of a data directory. It is recorded in every part that can be moved by itself: the file
 #: ``member/format``, each WAL segment (``--wal-dir``), and the backend's meta row.
 DATA_FORMAT: Final = 6
-#: The version of the snapshot files that this build saves. docs/storage.md lists what each one changed.
+#: The version of the snapshot files that this build saves.
+#: Version 5 records the ID of a cluster with ``peers``, and version 6 the build.
 BACKUP_FORMAT: Final = 6
 #: A build restores every version from this one to its own.
 OLDEST_BACKUP_FORMAT: Final = 4

@@ -277,6 +277,22 @@ Usage:
 
 'tercet --help-flags' lists the flags, and 'tercet --help' the tools.
 """
+#: The end of ``tercet --help-flags``.
+_VALUES: Final = """
+Values (also for variables, --config-file and the keywords of tercet.member):
+  Duration    With a unit, such as 500ms or 1h30m. In YAML, a bare number for
+              one of etcd's settings means nanoseconds, as in etcd.
+  Number      Without a unit, also for bytes. A leading 0 means octal. YAML and
+              Python also take 8e9.
+  Boolean     true, false, 1 or 0; a flag takes it only after "=". YAML also
+              takes yes, no, on and off.
+  List        Items between commas or newlines. A list of NAME=VALUE may be a
+              mapping in YAML and Python.
+  Text, path  Taken literally, without expanding ~ or variables.
+
+A configuration file replaces all flags and ETCD_* variables, and the member
+names those in a warning.
+"""
 
 
 def flags_text() -> str:
@@ -288,4 +304,4 @@ def flags_text() -> str:
             if flag.group == group:
                 note = " (no effect)" if flag.effect is Effect.WARNED else ""
                 lines.append(f"  --{flag.name} '{flag.default}'\n    {flag.help}{note}")
-    return "\n".join(lines) + "\n"
+    return "\n".join([*lines, _VALUES])

@@ -1,5 +1,5 @@
 # Alerts for a cluster that Prometheus scrapes as job "tercet". Severity "page" needs immediate action; "ticket"
-# can wait for working hours. The runbooks are in docs/runbooks*.md.
+# can wait for working hours. docs/troubleshooting.md lists each alert, and links to its runbook.
 
 groups:
   - name: tercet
@@ -25,7 +25,8 @@ groups:
           summary: "{{ $labels.instance }} is in contact with another incarnation of its cluster."
           description: >-
             Both may accept writes, and each may have some that the other lacks. The member's log names the peers.
-            Decide which incarnation to keep, stop the members of the other one, and move their data aside.
+            Decide which incarnation to keep, stop the members of the other one, and move their data aside
+            (runbook "Two incarnations").
 
       - alert: TercetNoLeader
         expr: etcd_server_has_leader{job="tercet"} == 0
@@ -46,8 +47,8 @@ groups:
           description: >-
             Fault tolerance is reduced; check it with `tercet top`. If the process is running, check its log.
             Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member", or
-            "Recover from a lost quorum" if a majority is lost. If its log reports damage, follow the runbook
-            "Recover from a damaged backend".
+            the runbook "Recover from a lost quorum" if a majority is lost. If its log reports damage, follow the
+            runbook "Recover from a damaged backend".
 
       - alert: TercetVoterDoesNotCount
         expr: max by (job, member) (tercet_cluster_voter_counts{job="tercet"}) == 0
@@ -66,8 +67,8 @@ groups:
           summary: "{{ $labels.instance }} has an active {{ $labels.alarm }} alarm."
           description: >-
             The cluster rejects writes. NOSPACE: the database has reached its quota; follow
-            the runbook "Recover from a NOSPACE alarm". CORRUPT: members have diverged; follow "Recover from a
-            CORRUPT alarm" in docs/operations.md.
+            the runbook "Recover from a NOSPACE alarm". CORRUPT: members have diverged; follow the runbook
+            "Recover from a CORRUPT alarm".
 
       - alert: TercetMemberDamaged
         # A repair that needs no person ends this state sooner. A member that cannot start has no metrics.
@@ -199,9 +200,9 @@ groups:
           summary: "The --{{ $labels.flag }} of {{ $labels.instance }} expires within 30 days or is unusable."
           description: >-
             After it expires, new TLS connections fail, including those between members. Repeat your `tercet certs`
-            command with `--renew` and copy the files; members reload them without a restart (runbook "Enable TLS").
-            Renew the clients' certificates too, which members cannot monitor. If the files are unusable,
-            `tercet top` shows the error. Repair them before you restart the member.
+            command with `--renew` and copy the files; members reload them without a restart (runbook "Renew the
+            certificates"). Renew the clients' certificates too, which members cannot monitor. If the files are
+            unusable, `tercet top` shows the error. Repair them before you restart the member.
 
       - alert: TercetTimersSuspended
         expr: max by (job, machine) (tercet_machine_suspended_timers{job="tercet"}) > 0
@@ -292,4 +293,4 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value }} snapshots, less than half of its peak in the last week."
           description: >-
             A restore can no longer go back as far. `journalctl -u tercet-backup` lists the snapshots that were deleted
-            to make room. Enlarge the disk, or give the backups their own volume (runbook "Schedule backups").
+            to make room. Enlarge the disk, or give the backups their own volume (runbook "Keep backups").

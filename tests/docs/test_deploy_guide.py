@@ -10,7 +10,8 @@ import pytest
 from tercet.net.config.access import guard_node
 from tercet.net.config.command_line import parse
 
-from tests.support.docs.shell import Command, read_runbooks, sections
+from tests.support.docs.runbooks import exercises
+from tests.support.docs.shell import Command, sections
 from tests.support.docs.workstation import Workstation, open_workstation
 from tests.support.e2e.background_writer import BackgroundWriter
 from tests.support.e2e.processes import wait_until
@@ -30,7 +31,7 @@ for n in n1 n2 n3; do configure $n ETCD_QUOTA_BACKEND_BYTES=16777216; done
 """
 BEFORE_THE_CLUSTER_RUNS = ("", "Install Tercet", "Create the certificates", "Configure and start the members")
 #: Writes during these runbooks may be lost, but earlier ones must remain.
-MAY_LOSE_NEW_WRITES = ("Recover from a lost quorum", "Schedule backups", "Restore after a disaster")
+MAY_LOSE_NEW_WRITES = ("Recover from a lost quorum", "Save a snapshot", "Restore a backup")
 #: These lose the earlier data, and the workstation's certificate may not work after them.
 BEGIN_WITH_A_NEW_CLUSTER = (
     "Give a cluster a secret", "Rotate the secret", "Enable TLS", "Migrate from and to etcd",
@@ -87,7 +88,7 @@ def check_waiting_without_data(workstation: Workstation) -> None:
 @pytest.mark.needs("ip", "curl", "jq", "etcd", "etcdctl")
 def test_guide_and_runbooks_work_under_systemd_and_keep_acknowledged_writes(tmp_path: Path) -> None:
     guide = sections(GUIDE)
-    runbooks = sections(read_runbooks()) | {"Set up for practice": [Command(FOR_EXERCISES)]}
+    runbooks = exercises() | {"Set up for practice": [Command(FOR_EXERCISES)]}
     with open_workstation(tmp_path, host_count=4) as workstation:
         for heading in BEFORE_THE_CLUSTER_RUNS:
             workstation.follow(guide.pop(heading))

@@ -1,4 +1,4 @@
-"""Run every command in the runbooks, the operations guide and the discovery tutorial, and check its output.
+"""Run the commands of the operator's pages and of the discovery tutorial, and check their output.
 
 In expected output, ``...`` matches anything and whitespace is normalized. ``exit status N`` gives the
 expected exit status; the default is 0.
@@ -20,14 +20,36 @@ from tercet.net.tls.context import ClientCredentials, ServerCredentials
 from tercet.net.tls.directory import check_member
 from tercet.net.tls.settings import ClientTls, TlsSettings
 
-from tests.support.docs.shell import Command, Shell, read_runbooks, run_commands, run_page, sections
-from tests.support.paths import DOCS, ROOT
+from tests.support.docs.runbooks import NEED_HOSTS, exercises, expand, read_exercises
+from tests.support.docs.shell import Command, Shell, run_commands, run_page, sections
+from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.costly
 
-RUNBOOKS = read_runbooks()
-#: test_deploy_guide.py runs the same runbooks with the other setup.
-PRACTICE = [heading for heading in sections(RUNBOOKS) if heading != "Set up for production"]
+EXERCISES = exercises()
+#: test_deploy_guide.py runs all exercises, on hosts with systemd.
+PRACTICE = [heading for heading in EXERCISES if heading not in NEED_HOSTS]
+EMBEDDED_NODE = """
+import sys, tercet, trio
+
+async def main(name, peers, client):
+    options = {"data_dir": "default.etcd", "listen_client_urls": f"http://{client}"}
+    async with tercet.member(name, peers=dict(peer.split("=") for peer in peers.split(",")), **options):
+        print("ready to serve", file=sys.stderr)
+        await trio.sleep_forever()
+
+trio.run(main, *sys.argv[1:])
+"""
+#: Each changes how the practice cluster starts its members.
+KINDS_OF_CLUSTER = {
+    "standalone": ":",
+    "embedded": "run_member() { cd $1; exec python ../node.py $1 $peers $(client $1); }",
+    "etcd's flags": """for n in n1 n2 n3; do
+        configure $n ETCD_PEERS= ETCD_INITIAL_CLUSTER=${peers//=/=http://}
+        configure $n ETCD_{LISTEN,INITIAL_ADVERTISE}_PEER_URLS=http://$(peer $n)
+    done""",
+}
+START_ALL = Command("(for n in n1 n2 n3; do start $n & done; wait)")
 
 
 @pytest.fixture(scope="module")
@@ -38,37 +60,63 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 
 @pytest.fixture
 def practice_shell(tmp_path: Path) -> Iterator[Shell]:
-    """A shell with a new practice cluster, for a test that departs from the runbooks' examples."""
+    """A shell with a new practice cluster, for a test that departs from the exercises."""
     with closing(Shell(tmp_path)) as made:
         for heading in ("Set up for practice", "Set up the clients"):
-            run_commands(sections(RUNBOOKS)[heading], made)
+            run_commands(EXERCISES[heading], made)
         yield made
 
 
 def procedure(heading: str) -> list[Command]:
-    """Return a runbook's commands, without those that simulate its situation."""
-    runbooks = re.sub(r"\*\*Situation\.\*\*.*?\*\*Procedure\.\*\*", "", RUNBOOKS, flags=re.DOTALL)
-    return sections(runbooks)[heading]
+    """Return an exercise's commands, without those that simulate its situation."""
+    return exercises(re.sub(r"Situation:.*?Procedure:", "", read_exercises(), flags=re.DOTALL))[heading]
 
 
-def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
-    runbooks = re.split(r"^## (?!Set up )", RUNBOOKS, flags=re.MULTILINE)[1:]
-    assert len(runbooks) >= 10
-    for runbook in runbooks:
-        labels = ("**Situation.**", "**Procedure.**", "**Result.**", "**Troubleshooting.**")
-        positions = [runbook.find(label) for label in labels]
-        assert -1 < positions[0] < positions[1] < positions[2] < positions[3], runbook.partition("\n")[0]
+def test_local_cluster_gains_a_learner_and_tests_a_backup(tmp_path: Path) -> None:
+    (add_learner,) = sections((DOCS / "membership.md").read_text())["With etcd's flags"]
+    start_trial = (DOCS / "backup.md").read_text().partition("## Test a backup")[2].split("```")[1]
+    functions = [
+        Command(f"add_learner() {{ {add_learner.text}; }}"),
+        Command(f"start_trial() {{ {start_trial.removeprefix('sh')} }}"),
+    ]
+    with closing(Shell(tmp_path)) as shell:
+        run_commands([*functions, *exercises(read_exercises("local_cluster.md"))[""]], shell)
 
 
-def test_runbooks_that_alerts_name_exist() -> None:
-    alerts = " ".join((ROOT / "packaging/monitoring/alerts.yml").read_text().split())
-    named = set(re.findall(r'runbook "(.+?)"', alerts))
-    assert named
-    assert named <= sections(RUNBOOKS).keys()
+@pytest.mark.parametrize("kind", KINDS_OF_CLUSTER)
+def test_backup_is_restored_in_a_running_cluster_with_a_secret(
+    kind: str, practice_shell: Shell, tmp_path: Path
+) -> None:
+    (tmp_path / "node.py").write_text(EMBEDDED_NODE)
+    situation = [
+        Command("lose n1 n2 n3; unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY; scheme=http"),
+        Command("export TERCET_SECRET=$(tercet secret) ETCDCTL_ENDPOINTS=${ETCDCTL_ENDPOINTS//https/http}"),
+        Command(
+            "for n in n1 n2 n3; do configure $n ETCD_TLS_DIR= ETCD_INITIAL_CLUSTER_TOKEN=production; done"
+        ),
+        Command(KINDS_OF_CLUSTER[kind]),
+        START_ALL,
+        Command("wait_healthy; tercetctl put greeting hello"),
+        *procedure("Save a snapshot"),
+        Command("tercetctl put greeting later"),
+    ]
+    run_commands(situation, practice_shell)
 
+    steps = procedure("Restore a backup")
+    if kind == "etcd's flags":
+        steps = [
+            Command("for n in n1 n2 n3; do on $n dd of=backup.db < backup.db; done"),
+            Command("follow backup.md#Restore a backup [4:5] on n1 n2 n3"),
+            Command("for n in n1 n2 n3; do stop $n; done"),
+            Command("follow backup.md#Restore a backup [1:3] on n1 n2 n3"),
+            START_ALL,
+            Command("wait_healthy", ["Healthy: 3 of 3 voters up"]),
+        ]
+    run_commands(expand(steps), practice_shell)
 
-def test_operations_guide_produces_the_shown_output(tmp_path: Path) -> None:
-    run_page((DOCS / "operations.md").read_text(), tmp_path)
+    for name in ("n1", "n2", "n3"):
+        read = Command(f"ETCDCTL_ENDPOINTS=$(client {name}) tercetctl get greeting", ["hello"])
+        run_commands([read], practice_shell)
 
 
 @pytest.mark.nightly
@@ -95,12 +143,12 @@ def test_quorum_is_recovered_from_another_survivor_than_in_the_example(practice_
 def test_restoring_a_truncated_backup_leaves_the_cluster_running(
     practice_shell: Shell, tmp_path: Path
 ) -> None:
-    run_commands(procedure("Schedule backups"), practice_shell)
-    backup = tmp_path / "backups/now.db"
+    run_commands(procedure("Save a snapshot"), practice_shell)
+    backup = tmp_path / "backup.db"
     backup.write_bytes(backup.read_bytes()[:-100])
 
     with pytest.raises(AssertionError, match=r"(?s)tercetutl snapshot restore.*exited with status"):
-        run_commands(procedure("Restore after a disaster"), practice_shell)
+        run_commands(procedure("Restore a backup"), practice_shell)
 
     assert not list(tmp_path.glob("n*/aside-*"))
     run_commands([Command("tercetctl get greeting", ["hello"])], practice_shell)
@@ -149,4 +197,4 @@ def test_hosts_one_step_apart_connect_while_the_ca_is_replaced(practice_shell: S
 @pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
 @pytest.mark.parametrize("heading", PRACTICE)
 def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
-    run_commands(sections(RUNBOOKS)[heading], shell)
+    run_commands(EXERCISES[heading], shell)

@@ -135,7 +135,7 @@ def run(*command: str) -> str:
 
 @pytest.mark.parametrize("keeps_data", [False, True])
 def test_leader_moves_under_writes(site: Site, keeps_data: bool) -> None:
-    """The first two ways of "Move a node" in docs/reference/peers.md."""
+    """Both ways of "Move a node" in docs/membership.md."""
     site.assign_addresses("abc")
     site.start("abc")
     name = site.check()
@@ -158,7 +158,7 @@ def test_leader_moves_under_writes(site: Site, keeps_data: bool) -> None:
 
 
 def test_all_nodes_move_through_a_recovery_of_the_newest_data(site: Site) -> None:
-    """The third way of "Move a node" in docs/reference/peers.md."""
+    """The steps of "Move without a quorum" in docs/membership.md."""
 
     def log_position(name: str) -> tuple[int, int]:
         table = run(*UTL, "recover", "--dry-run", f"{name}.etcd")

@@ -1,4 +1,4 @@
-"""The upgrade promise of docs/operations.md, with the real released build."""
+"""The upgrade promise of docs/upgrade.md, with the real released build."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Early elections, and the requests that a failed leader leaves behind (docs/reference/members.md)."""
+"""Early elections, and the requests that a failed leader leaves behind (docs/membership.md)."""
 
 from __future__ import annotations
 

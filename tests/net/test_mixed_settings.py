@@ -1,4 +1,4 @@
-"""Safety does not depend on equal settings (docs/reference/members.md)."""
+"""Safety does not depend on equal settings (docs/membership.md)."""
 
 from __future__ import annotations
 

@@ -90,6 +90,16 @@ def grpc_proxy(action: str, **flags: Any) -> None:
     """Forward gRPC calls to a cluster.
 
     Flags may come before or after "start".
+
+    The proxy forwards each call with the client's token, and fails over between the endpoints. It stays with
+    the cluster of its first response until it is restarted. It has no cache, and does not offer RangeStream.
+    Do not share keys with etcd's leasing proxies, whose caches would become stale.
+
+    With --namespace, reads, writes, watches, locks and elections use only the keys under that prefix. That is
+    no access control: other calls, such as Snapshot and those of state machines, cover the whole cluster.
+
+    The certificate of --cert must have no common name, or the cluster would authenticate every client as
+    that user.
     """
     raise_open_files_limit()
     world = real_world("grpc-proxy", environment=os.environ, log_level="debug" if flags["debug"] else "info")

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV
-from tests.support.paths import DOCS
 
 END_MARKER = "\x01end of a command\x01"
 #: Timeout per command, in seconds. A command that waits for a dead member would otherwise hang.
@@ -49,12 +48,6 @@ def sections(page: str) -> dict[str, list[Command]]:
                     commands[-1].shown.append(line)
         found[part.partition("\n")[0] if found else ""] = commands
     return found
-
-
-def read_runbooks() -> str:
-    """Return the pages of the runbooks. Each continues with the shell and the cluster of the previous one."""
-    pages = ("runbooks.md", "runbooks-disk.md", "runbooks-security.md")
-    return "".join((DOCS / page).read_text() for page in pages)
 
 
 class Shell:

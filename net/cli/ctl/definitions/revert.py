@@ -17,6 +17,10 @@ REVERT: Final = Command(
         "revision, and makes these changes after confirmation. Keys that were created since are deleted.\n"
         'The prefix "" selects all keys. A key that changes after the preview is left as it is, and so is\n'
         "a key that has or had a lease. After an interruption, run the command again.\n\n"
+        "To resume, pass the --keep-changes-after that the first preview has printed. Without --yes and\n"
+        "without a terminal, the command only prints the preview. During an outage, it retries for 6 times\n"
+        "--command-timeout. A line that starts with 'check' names a key that another client has created and\n"
+        "deleted while the response to its restore was lost. The restored values count toward the quota.\n\n"
         "The earlier keys and values are stored in a temporary file in $TMPDIR.\n\n"
         "The exit status is 0 if the prefix equals the earlier revision, and 7 if some keys were left.\n\n"
         "$ revert app/ --to-revision 41\n"
