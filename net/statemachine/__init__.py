@@ -31,8 +31,14 @@ One command, ``await db.call(Shop.buy, 2)``, takes this path:
 A class edit takes another path: ``evolution.compatibility`` decides whether the new class can read the stored
 state, ``deployment.activation`` makes it the active class, and ``deployment.rewrite`` converts old values.
 
-``docs/reference/glossary.md`` defines group, migration, shape, stamp and suspect. Further terms:
+Terms:
 
+- A *group* is a named, ordered set of rows. A state machine is stored in several, such as one for its timers.
+- A *migration* is what one deployment does to older stored values: its conversions, and then the defaults of
+  its new attributes. A *stamp* at the start of a stored value records which migrations it has had.
+- A *shape* describes the structure of a type, and refers to no class.
+- A *suspect* is a call, timer, upgrade or conversion during which this member has stopped. The member gives
+  it up after a second stop.
 - The *active schema* is the stored description of the class that may serve a state machine
   (``evolution.schema``). To *activate* a class is to make it that class.
 - A *model* is a Pydantic model. Its validators run on new values, but not on stored ones (``values.models``).

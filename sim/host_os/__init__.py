@@ -14,8 +14,14 @@ The code above those runs unchanged, including asyncio's event loop, ``pathlib``
 subpackage lists its own share. Other calls that would reach the real system raise ``Escape``. Tercet's
 members do not use this package: they reach their host through ``World``.
 
-``docs/reference/glossary.md`` defines command, origin, preemption, site, stand-in and turn. Further terms:
+Terms:
 
+- A *stand-in* is the replacement for a function or class of the standard library during a run.
+- The *turn* is the right to run. Only one thread has it at a time: the Trio thread or a simulated thread.
+- A *preemption* is a fault that delays one thread, so that other threads run first. A *site* is a line at
+  which that can happen, with what happens there, such as the call of a lock.
+- The *origin* of a module is whose code it is: that under test, a library's, the simulator's or the test
+  runner's. It decides where a thread can be preempted.
 - A program, which starts from a function or a command line, is a first process and its descendants.
 - The *original* is the real function or class that a stand-in replaces.
 - A *real* file is one of the machine on which the test runs. A real node shows such a file.

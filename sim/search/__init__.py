@@ -8,7 +8,7 @@ server.
 A run happens in a world of ``sim.testbed``, on the operating system of ``sim.host_os``. This package has no
 stand-ins. It uses private parts of pytest in ``fixtures``, and of Hypothesis mainly in ``hypothesis_calls``.
 
-``docs/reference/glossary.md`` defines command, plan, preemption and run. Further terms:
+``docs/reference/glossary.md`` defines plan, program and run, and ``sim.host_os`` preemption. Further terms:
 
 - A *search* makes many runs. A *replay* runs only the plan that ``--tercet-replay`` gives.
 - A *baseline* is a passing run whose operations show where to put faults. The first one has no faults.

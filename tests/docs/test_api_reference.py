@@ -29,7 +29,7 @@ PUBLIC = {
     if name != "__version__"
 }
 #: These pages describe the implementation, for contributors.
-INTERNAL_PAGES = {"architecture", "log-format", "names", "raft", "storage", "structured-concurrency"}
+INTERNAL_PAGES = {"architecture", "formats", "raft", "storage"}
 
 
 @cache
