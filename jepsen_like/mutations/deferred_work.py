@@ -1,4 +1,4 @@
-"""Planted bugs that show only if computing takes time or a client stops reading. Tercet had most of them."""
+"""Planted bugs that show only if computing takes time or a client stops reading."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in the client's lock recipes. Tercet once had each of them."""
+"""Planted bugs in the client's lock recipes."""
 
 from __future__ import annotations
 

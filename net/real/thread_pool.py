@@ -2,7 +2,7 @@
 
 ``trio.to_thread`` names the thread, copies the context and acquires a limiter, which costs 60 us of CPU and
 several scheduler iterations. This pool queues the job directly to an idle thread and wakes the task with one
-call, which costs 28 us (both measured with an empty job). WAL writes need no task: see ``start``.
+call, which costs 28 us (both for an empty job). WAL writes need no task: see ``start``.
 
 Idle threads exit after a timeout.
 """

@@ -55,7 +55,7 @@ def test_full_log_does_not_change_digest(here: dict[int, str]) -> None:
 
 @pytest.mark.costly
 def test_signals_do_not_change_digest(here: dict[int, str]) -> None:
-    """Regression test: each timer signal used to wake an internal Trio task."""
+    """A timer signal must not wake an internal Trio task."""
     came = []
     before = signal.signal(signal.SIGALRM, lambda *_: came.append(1))
     signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)

@@ -184,7 +184,7 @@ def test_step_reads_fewer_records_when_values_are_large(monkeypatch: pytest.Monk
 
 
 def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression test: reading 800 keys of 500 kB in one step cost a leader its leadership."""
+    """Reading 800 keys of 500 kB in one step would cost a leader its leadership."""
     monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(40):

@@ -140,7 +140,7 @@ def test_damaged_snapshot_reveals_a_missing_checksum(
 
 @pytest.mark.costly
 def test_dropped_watch_events_violate_a_watch_guarantee(scan: Callable[[range], Iterator[int]]) -> None:
-    """This planted bug once had an outdated signature, so a run found only its ``TypeError``."""
+    """If the planted bug had an outdated signature, a run would find only its ``TypeError``."""
     plan = replace(QUIET, workloads=("watch",), mutation="slow-watch-drops-events")
     assert any(run_plan(replace(plan, seed=seed))[0].checker == "watch" for seed in scan(range(10)))
 

@@ -1,4 +1,4 @@
-"""Regression tests for runs in which a campaign reported a false alarm."""
+"""Correct behavior that a campaign must not report as a violation."""
 
 from typing import Any, Final
 
@@ -224,7 +224,7 @@ def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pyt
 
 
 def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:
-    """A workload once took such a quorum read as proof that the member had caught up."""
+    """A workload must not take such a quorum read as proof that the member has caught up."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(1)

@@ -1,4 +1,4 @@
-"""Regression tests from HTTP/1.1 fuzzing: bad input may close its connection but never stop the member."""
+"""Bad HTTP/1.1 input may close its connection but never stop the member."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ def test_spinning_task_raises_livelock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_livelock_omits_errors_raised_during_teardown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression test: 2,000 lines of teardown errors used to precede the actual cause."""
+    """Thousands of lines of teardown errors would hide the actual cause."""
     monkeypatch.setattr("tercet.sim.engine.engine._ITERATION_LIMIT", 1000)
 
     async def main() -> None:
@@ -101,7 +101,7 @@ def test_livelock_omits_errors_raised_during_teardown(monkeypatch: pytest.Monkey
 def test_repeated_zero_delay_events_raise_livelock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Events that do not advance time are not progress (campaign seed 9028 slept for less than 1 ns)."""
+    """Events that do not advance time are not progress, such as sleeps of less than 1 ns."""
     monkeypatch.setattr("tercet.sim.engine.engine._ITERATION_LIMIT", 1000)
     engine = Engine(0)
 

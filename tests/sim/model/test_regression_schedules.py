@@ -119,7 +119,7 @@ def test_regression_schedule_is_valid(seed: int, monkeypatch: pytest.MonkeyPatch
 
 
 def test_core_survives_torn_write_between_commit_hint_and_entries() -> None:
-    """Regression test (old seed 1921): half of a write survived, with a commit hint for the other half."""
+    """Half of a write survives, with a commit hint for the other half."""
     acts = (
         Action(ActionKind.PROPOSE, 1218513, 2),
         Action(ActionKind.CRASH_WRITE, 1283729, 1, 800000, 1),
@@ -143,9 +143,7 @@ def test_core_survives_torn_write_between_commit_hint_and_entries() -> None:
 
 
 def test_single_voter_sends_nothing_before_its_term_is_durable() -> None:
-    """Regression test (seed 202300): it crashed before persisting its term, leaving a learner ahead
-    forever.
-    """
+    """Otherwise a crash before it persists its term would leave a learner ahead forever."""
     leave, demote = 0, pack_changes((Change(ChangeKind.ADD_LEARNER, 1),))
     acts = (
         Action(ActionKind.CRASH_WRITE, 510409, 1, 2000, 3),

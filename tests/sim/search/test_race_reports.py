@@ -330,7 +330,7 @@ def test_preemptions_do_not_displace_other_faults_from_a_report() -> None:
 
 
 def test_fault_that_starts_in_a_thread_of_a_program_takes_no_time() -> None:
-    """The thread once waited in the middle of the injection, when it removed a killed host's log handlers."""
+    """The thread must not wait during the injection, when it removes a killed host's log handlers."""
 
     def log_and_wait() -> None:
         for number in range(100):

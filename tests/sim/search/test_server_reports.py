@@ -92,7 +92,7 @@ def test_statements_show_their_transactions_and_whose_lock_they_waited_for() -> 
 
 
 def test_query_that_calls_a_function_is_never_folded() -> None:
-    """The later unlocks were once folded into the first, so that two clients seemed to hold the lock."""
+    """If the later unlocks were folded into the first, two clients would seem to hold the lock."""
     turn = ("SELECT pg_advisory_lock(1)", "SELECT pg_advisory_unlock(1)")
 
     async def test(world: tercet.SimulatedWorld) -> None:

@@ -159,7 +159,7 @@ def test_wait_until_healed_waits_for_scheduled_faults_and_discards_triggers() ->
 
 
 def test_run_ends_with_the_test_although_a_host_is_paused() -> None:
-    """The paused host used to keep the run alive, and a later restart raised RuntimeError."""
+    """If the paused host kept the run alive, a later restart would raise RuntimeError."""
 
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("a", trio.sleep, 0.5)

@@ -605,7 +605,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
 
 @pytest.mark.costly
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Locks and queues once took the leases of other contenders from such ranges."""
+    """Locks and queues must not take the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessors
     load = Backlog._load
     reached: set[str] = set()

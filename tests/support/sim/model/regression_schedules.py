@@ -1,4 +1,4 @@
-"""Regression schedules that the random search once reported, each with the bug in the core or the search.
+"""Schedules that reach rare situations, which the core or the random search could handle wrongly.
 
 Each schedule is a token for ``tercet explore --replay``. ``test_regression_schedules.py`` replays them.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-#: By seed, in order of discovery.
+#: By seed.
 FOUND: Final[Mapping[int, str]] = {
     # A leader removes itself and is partitioned. The other of the two voters has the removal but does not
     # know that it is committed, and the removed node, whose log has one more entry, rejects its vote request.
