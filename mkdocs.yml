@@ -21,6 +21,7 @@ theme:
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 
 extra_css: [site.css]
+extra_javascript: [search.js]
 hooks: [docs/site_hooks.py]
 
 markdown_extensions:
@@ -31,7 +32,10 @@ markdown_extensions:
   - toc: {permalink: true}
 
 plugins:
-  - search
+  - search:
+      # Split at punctuation, but not within `db.work`. Drop `tercet.` and the endings of words, so that "retries" finds "retry".
+      separator: '[\s\-,:;!?=\[\](){}"`/@|<>]+|\btercet\.|(?<!\bdb)\.(?!\d)|(?<=[a-z]{3})(?:i?e[ds]|ing|[ey]|(?<!s)s)\b'
+      fields: {title: {boost: 5}}
   - mkdocstrings:
       handlers:
         python:
@@ -71,19 +75,16 @@ nav:
       - concepts/leases.md
       - concepts/identity.md
       - concepts/simulation.md
-      - Structured concurrency: structured-concurrency.md
-  - Build a service:
-      - Replicated state machines: state-machines.md
-      - Embed a member: embed.md
-      - Run background jobs: jobs.md
-      - Control when jobs run: job-controls.md
+  - Build:
+      - State machines: state-machines.md
+      - Events and timers: events.md
+      - Change a class: class-changes.md
+      - Jobs: jobs.md
+      - Job rules: job-rules.md
       - Spread work: spread.md
-      - Keep a local copy of a table: mirrors.md
-      - Retries, errors and events: state-machine-features.md
-      - Recipes for a service: state-machine-recipes.md
-      - Inspection, maintenance, metrics and backups: state-machine-operations.md
-      - Python client: client.md
-      - Synchronous client: sync-client.md
+      - Mirrors: mirrors.md
+      - Embed a member: embed.md
+      - Client: client.md
       - Examples:
           - Overview: examples/README.md
           - An uptime monitor that runs its own cluster: examples/monitor.md
@@ -98,36 +99,30 @@ nav:
           - Flask application: examples/webapp.md
           - Job scheduler as a state machine: examples/cron.md
           - Bank transfers: examples/bank.md
-  - Testing:
-      - Choose a way to test: ways-to-test.md
-      - Test your code in the simulator: testing.md
+  - Test:
+      - Simulated tests: testing.md
       - Control the search: search.md
-      - Check linearizability with Hypothesis: linearizability.md
-      - Test your own protocol: protocols.md
-      - Test other applications:
-          - Test your web application: web-application.md
-          - Find a bug in your own system: find-a-bug.md
-      - Run fault campaigns:
-          - Run fault-injection campaigns: campaigns.md
-          - Check recorded histories: histories.md
-          - What the tests find and miss: found.md
-  - Run a real cluster:
+      - Failure reports: failure-reports.md
+      - Your own protocol: protocols.md
+      - A web application: web-application.md
+      - Simulated hosts: simulated-hosts.md
+      - Campaigns: campaigns.md
+      - Histories: histories.md
+      - Fault catalog: faults.md
+  - Operate:
       - Deploy on three hosts: deploy.md
       - Deploy with systemd or containers: packaging/README.md
       - Deploy in Kubernetes: statefulset.md
-      - Operate a cluster: operations.md
-      - Runbooks:
-          - Members and backups: runbooks.md
-          - Disk space: runbooks-disk.md
-          - Security and upgrades: runbooks-security.md
       - Run Kubernetes on Tercet: kubernetes.md
-      - Authentication: auth.md
-      - Back up, restore and migrate: snapshots.md
-      - Web console: console.md
-      - Performance: performance.md
-      - Frozen features:
-          - v2 API: v2-api.md
-          - Balance a service with HAProxy: discovery-tutorial.md
+      - Membership: membership.md
+      - Backup and restore: backup.md
+      - Upgrade: upgrade.md
+      - Security: security.md
+      - Storage: storage.md
+      - Migrate: migrate.md
+      - Monitoring: monitoring.md
+      - Inspect state and jobs: inspect.md
+      - Troubleshooting: troubleshooting.md
   - Teach Raft:
       - Raft course: course/index.md
       - Lessons: lessons.html
@@ -170,33 +165,18 @@ nav:
           - reference/api/errors.md
           - reference/api/testing.md
           - reference/api/strategies.md
-      - Services:
-          - Embedded members: reference/embedded-members.md
-          - Rules for state machines: reference/state-machines.md
-          - Rules for spread work: reference/spread.md
-          - Guarantees of the client: reference/client.md
-      - Tests:
-          - Simulated tests: reference/simulated-tests.md
-          - Simulated hosts: reference/simulated-hosts.md
-          - Simulated servers: reference/simulated-servers.md
-          - Faults and workloads: faults.md
-      - Clusters:
-          - Command line: reference/cli.md
-          - Members: reference/members.md
-          - Health, logs and metrics: reference/monitoring.md
-          - Peers: reference/peers.md
-          - Differences from etcd: reference/etcd-differences.md
-          - Supported platforms: reference/platforms.md
-          - Limits: reference/limits.md
-          - Security: SECURITY.md
-          - Changelog: CHANGELOG.md
-          - Service discovery: reference/service-discovery.md
-      - Terms:
-          - Glossary: reference/glossary.md
-          - Names in Raft, etcd and Tercet: reference/names.md
+      - Command line: reference/cli.md
+      - Limits: reference/limits.md
+      - Platforms: reference/platforms.md
+      - etcd compatibility: reference/etcd-differences.md
+      - Service discovery: reference/service-discovery.md
+      - Performance: performance.md
+      - Test evidence: evidence.md
+      - Glossary: reference/glossary.md
+      - Threat model: threat-model.md
+      - Changelog: CHANGELOG.md
   - Contribute:
       - Contributing: CONTRIBUTING.md
       - Architecture: architecture.md
       - Raft: raft.md
-      - Storage: storage.md
-      - WAL format: log-format.md
+      - Stored formats: formats.md

@@ -38,6 +38,9 @@ _LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 _LESSON = re.compile(r"`tercet lesson play(?: ([a-z][a-z0-9-]*))?`")
 _PYODIDE = ROOT / ".tools" / "browser"  # from ``make docs PYODIDE=1``
 
+#: Some file systems cannot tell SECURITY.md from security.md.
+_RENAMED = {"README.md": "index.md", "SECURITY.md": "threat-model.md"}
+
 _API = "reference/api/"
 _ELEMENT = re.compile(
     r"<(a|autoref|pre|h[1-6])\b.*?</\1>"  # nothing inside these gets a link
@@ -66,9 +69,20 @@ _COMMON_NAMES = {
 #: The lab and Tercet's internals have their own ``self``, ``world``, ``History`` and ``Unreachable``.
 _PAGES_WITH_OTHER_CLASSES = (
     "course/", "zh/", "lab.md", "teaching.md", "reference/lessons.md", "CONTRIBUTING.md", "architecture.md",
-    "raft.md", "storage.md", "structured-concurrency.md", "reference/names.md", "core/", "jepsen_like/",
-    "net/", "reports/", "sim/", "tests/",
+    "raft.md", "formats.md", "core/", "jepsen_like/", "net/", "reports/", "sim/", "tests/",
 )  # fmt: skip
+#: The weight of some pages in a search, by the start of their paths. The page of a topic has the weight 1.
+_SEARCH_WEIGHTS = {
+    ("tutorial/", _API): 0.6,
+    (
+        *_PAGES_WITH_OTHER_CLASSES,
+        "examples/",
+        "faults.md",
+        "CHANGELOG.md",
+        "reference/cli",
+        "reference/glossary",
+    ): 0.3,
+}
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -119,6 +133,14 @@ def on_page_markdown(markdown: str, page: Page, files: Files, **_: object) -> st
         return markdown
     heading, _newline, body = markdown.partition("\n")
     return f"{heading}\n\n[{label}]({relative(other)})\n{body}"
+
+
+def on_env(_environment: object, files: Files, **_: object) -> None:
+    """Give each page its weight in a search."""
+    for file in files.documentation_pages():
+        for prefixes, weight in _SEARCH_WEIGHTS.items():
+            if file.page and file.src_uri.startswith(prefixes):
+                file.page.meta["search"] = {"boost": weight}
 
 
 def on_post_page(html: str, page: Page, **_: object) -> str:
@@ -202,7 +224,7 @@ def _guide_link(path: re.Match[str]) -> str:
 
 
 def _site_path(source: str) -> str:
-    return "index.md" if source == "README.md" else source.removeprefix("docs/")
+    return _RENAMED.get(source) or source.removeprefix("docs/")
 
 
 @cache

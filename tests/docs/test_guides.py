@@ -36,7 +36,7 @@ GUIDES = {
 
 
 def test_guides_exclude_reference_and_design_pages() -> None:
-    assert {"README.md", "docs/operations.md", "examples/queue_worker.md", "docs/zh/lab.md"} <= GUIDES.keys()
+    assert {"README.md", "docs/membership.md", "examples/queue_worker.md", "docs/zh/lab.md"} <= GUIDES.keys()
     assert not {"docs/raft.md", "CHANGELOG.md", "docs/reference/service-discovery.md"} & GUIDES.keys()
 
 
