@@ -2,8 +2,8 @@
 
 Only text in backticks is checked. A path that starts with a project directory must exist, a dotted name must
 resolve to a definition, and ``Class.field`` must name a member of a class with that name. Tables with a
-"Value" column must match the constants in the code. In ``docs/reference/names.md``, only the "Ours" column
-refers to this project. The figures in ``docs/raft.md`` must be excerpts of transcripts.
+"Value" column must match the constants in the code. In the last table of ``docs/raft.md``, only the "Ours"
+column refers to this project. The figures in ``docs/raft.md`` must be excerpts of transcripts.
 """
 
 from __future__ import annotations
@@ -44,7 +44,6 @@ RECIPES = [
         "tests/upstream",
     )
 ]
-NAMES = ROOT / "docs" / "reference" / "names.md"
 FAULTS = ROOT / "docs" / "faults.md"
 RAFT = ROOT / "docs" / "raft.md"
 FINDINGS = ROOT / "tests" / "upstream" / "findings"
@@ -304,7 +303,7 @@ def is_excerpt(quoted_text: str, whole: str) -> bool:
 
 
 def test_core_documents_exist() -> None:
-    assert {"architecture.md", "faults.md", "log-format.md", "names.md"} <= {path.name for path in DOCS}
+    assert {"architecture.md", "faults.md", "formats.md"} <= {path.name for path in DOCS}
 
 
 @pytest.mark.parametrize(
@@ -313,7 +312,13 @@ def test_core_documents_exist() -> None:
     ids=lambda path: str(path.relative_to(ROOT)),
 )
 def test_documented_names_exist(path: Path) -> None:
-    assert unknown_references(path.read_text(), only_ours=path == NAMES) == []
+    assert unknown_references(path.read_text(), only_ours=False) == []
+
+
+def test_names_in_the_ours_column_exist() -> None:
+    _, heading, section = RAFT.read_text().partition("Names in the paper, etcd and Tercet")
+    assert heading
+    assert unknown_references(section, only_ours=True) == []
 
 
 def docstring_references(source: str) -> Iterator[str]:

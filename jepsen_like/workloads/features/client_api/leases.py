@@ -30,7 +30,7 @@ from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
 from .session import WRITES, Session, abandon_iteration, open_session
 
-_TRUSTED_FRACTION: Final = 0.9  # docs/reference/client.md: clocks may drift by 10%
+_TRUSTED_FRACTION: Final = 0.9  # docs/client.md: clocks may drift by 10%
 _SHORT_TTL: Final = 2
 _SURVIVOR_TTL: Final = 3  # leaves time for 3 attempts to renew
 _LONG_TTL: Final = 60
