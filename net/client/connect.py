@@ -47,6 +47,54 @@ def connect(
     The client stays with the cluster that sends its first response, and skips endpoints that have another
     cluster ID. If a restore changes the ID, calls raise ``ClusterMismatch``, and only a new client follows.
 
+    Failover:
+        If a member is silent for half of the timeout, requests that are safe to repeat move to the next
+        endpoint. Commands move after 40% if their member cannot serve a linearizable read. Otherwise they are
+        repeated on that member after 80%. New requests also leave a member that then reports no leader.
+
+        The client cannot tell a failed member from a slow one. So a request that moves also stays open on its
+        first member, and the call takes the first response. If that member responds before another one has
+        accepted a connection, the client returns to it.
+
+        Waiting calls share one connection attempt and one login. The pause between attempts grows from 50 ms
+        to 0.5 s.
+
+    Checks of the member:
+        A watch has no timeout. So while a watch, a subscription or another long poll is open, the client
+        checks its member with a linearizable read, twice per timeout. It also does so after a caller's short
+        deadline has ended a call.
+
+        After 20% of the timeout without a response, it sends the same read to its other endpoints. It also
+        redials its own, which may be a load balancer. It moves if one of them responds, and its member still
+        has not after another 10%. After a slow check, the next one waits twice as long as that has taken, up
+        to the timeout. This also works with etcd, and ``tercet grpc-proxy`` does the same, with a timeout of
+        5 s.
+
+        The check reads the key ``tercet/member-check`` without a token. With authentication, a member's
+        metrics may count it as a rejected ``Range``.
+
+    Overload:
+        In a member, commands, queries and writes wait in the order of their arrival. For commands and writes,
+        the member's request timeout caps the client's.
+
+        In the client, the calls of one method wait beyond a limit: 200 for each second of ``timeout``, from
+        200 to 1,024. For commands, it is 1,024. Long polls do not count. While the oldest call has waited for
+        half of its time, the client sends the newest one first. Otherwise, a lasting overload would leave
+        every call too little time.
+
+        A request carries the earlier deadline of a Trio or AnyIO cancel scope. On asyncio, the requests that
+        enter a block do not. Postponing the deadline does not reach a request in flight. The client repeats
+        that request if it is safe to, and otherwise raises ``OutcomeUnknown``.
+
+    Other clusters:
+        The client checks an endpoint's cluster ID before it sends a request or a password. Only TLS protects
+        against an attacker. etcd's gRPC proxy can switch clusters behind an open connection, and a learner of
+        etcd receives the authentication token before it reveals its ID.
+
+        Another incarnation counts as another cluster, unless it was recovered or restored after the client's.
+        The client follows such a successor if its own incarnation is unreachable or has no leader, and never
+        returns. etcd reports no incarnation.
+
     Example::
 
         async with tercet.connect("n1:2379,n2:2379", timeout=10) as db:

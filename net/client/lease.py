@@ -53,7 +53,26 @@ class LeaseLost(OutcomeUnknown):
     """A scope lost its lease or its key before the body ended, or could not confirm that it still had them.
 
     The body may have run at the same time as the next holder. See "What a block guarantees" in
-    docs/reference/client.md.
+    docs/client.md.
+
+    A key that is overwritten without its lease is lost too. A waiter that loses its key queues again, except
+    at a barrier, where it raises this error. A cancellation from outside the block is not a loss: the
+    renewals continue until the body has ended.
+
+    ``tercetctl lock`` and ``tercetctl elect`` exit with "session expired" instead. Unlike ``etcdctl``,
+    ``tercetctl lock`` first terminates its child process.
+
+    Code that keeps running after a loss:
+        - Work that does not ``await``, runs in another thread, or is shielded. Call ``held.check()`` between
+          its steps.
+        - A loop that catches every cancellation, as with ``except BaseException``. Catch ``Exception``.
+        - A task that the body does not await, or passes only to ``asyncio.wait`` or ``asyncio.shield``. Start
+          it in a task group inside the block.
+        - The tasks of an ``asyncio.TaskGroup`` while AnyIO shields the task that opened it, as in
+          ``anyio.to_thread.run_sync``. Use AnyIO's task group.
+        - A body in another task than the one that entered the block, as after
+          ``asyncio.wait_for(lock.__aenter__(), 5)``. Use ``async with`` in the task of the body, and
+          ``wait=5``.
 
     Example::
 

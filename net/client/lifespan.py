@@ -35,7 +35,8 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
     The process logs the cause and sends itself SIGTERM if a block around the ``yield`` raises an error while
     the server runs, or if a client that the function has opened raises ``ClusterMismatch``. The server then
     shuts down as usual, and its supervisor can start a new worker. Such a client raises that error only
-    after it has found no member of its cluster for its timeout.
+    after it has found no member of its cluster for its timeout. A restarted worker accepts the cluster that
+    it reaches first; a secret for each cluster prevents a wrong one.
 
     If the function raises ``Unavailable`` or ``OutcomeUnknown`` before its ``yield``, it runs again after a
     second, until it succeeds or the process has received SIGINT or SIGTERM.

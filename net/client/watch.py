@@ -21,6 +21,14 @@ class WatchStream(BatchedIterator[Event[AnyStr]]):
     the watch is established on the first iteration and cancelled after the stream is garbage collected.
     Establishing it raises ``Unreachable`` after the client's timeout.
 
+    An idle watch normally survives a compaction and a reconnect, because the client requests progress
+    notifications every few seconds. A compaction that keeps less history than that can still end it. The
+    client cannot request them with etcd before 3.4.31, or 3.5 before 3.5.13.
+
+    A watch can miss a restore that happened between a listing or a saved ``since`` and its start. With etcd
+    or a proxy, it can also miss one whose revisions are compacted. Neither happens if the restore raises the
+    revision: every watch then raises ``Compacted``.
+
     Example::
 
         async with db.watch(prefix="jobs/") as changes:

@@ -15,7 +15,7 @@ ASYNCIO_CONTEXT: Final = ContextVar[Context | None]("asyncio_context", default=N
 
 
 class Reason(StrEnum):
-    """Why a task has ended, or a key has moved. docs/reference/spread.md explains each value."""
+    """Why a task has ended, or a key has moved. docs/monitoring.md explains each value."""
 
     RETURNED = "returned"
     FAILED = "failed"

@@ -68,13 +68,6 @@ def test_client_guide_snippets_run() -> None:
     run_snippet(GUIDE.name, f"{main}\nawait main()")
 
 
-@pytest.mark.costly
-def test_sync_client_guide_snippets_run() -> None:
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.with_name("sync-client.md").read_text(), re.DOTALL)
-    assert len(blocks) >= 5
-    run_snippet("sync-client.md", "\n".join(blocks))
-
-
 def test_client_guide_exception_tree_matches_the_code() -> None:
     tree = re.search(r"```text\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert tree is not None

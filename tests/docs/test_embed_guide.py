@@ -1,4 +1,4 @@
-"""Run the program from ``docs/embed.md`` as a real cluster and in simulation."""
+"""Run the program from ``docs/embed.md`` as a real cluster, also on three hosts with systemd."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 import runpy
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -25,13 +26,29 @@ from tercet.net.background import compactor
 from tercet.net.embed import embedded
 
 from tests.support.docs.shell import Command, Shell, run_commands, sections
+from tests.support.docs.workstation import open_workstation
 from tests.support.e2e.processes import TIMEOUT, free_ports, wait_until
-from tests.support.paths import ROOT
-from tests.support.user_pytest import run_pytest
+from tests.support.paths import DOCS, ROOT
 
-GUIDE = (ROOT / "docs" / "embed.md").read_text()
-REFERENCE = (ROOT / "docs/reference/embedded-members.md").read_text()
+GUIDE = (DOCS / "embed.md").read_text()
+COMMANDS = sections(GUIDE.replace("\n### ", "\n## "))
 SECRET_HEADING = "Close the cluster with a secret"
+#: The guide's web.py on asyncio, with the signal handler of the tutorial.
+ON_UVICORN = """
+import asyncio, signal, sys
+import tercet, uvicorn
+from votes import PEERS, Votes
+from web import create_app
+
+async def main(name, address):
+    port = int(address.partition(":")[2])
+    async with tercet.member(name, peers=PEERS, machines=[Votes]) as db:
+        server = uvicorn.Server(uvicorn.Config(create_app(db), port=port, timeout_graceful_shutdown=10))
+        signal.signal(signal.SIGTERM, server.handle_exit)
+        await server.serve()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
 
 
 @pytest.fixture
@@ -90,14 +107,7 @@ def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, sta
     assert Program(folder, "n1", stack).read_line() == "n1 votes for ann: 4"
 
 
-@pytest.mark.costly
-def test_example_test_from_the_guide_passes(folder: Path) -> None:
-    assert "1 passed" in run_pytest(folder, "test_votes.py")
-
-
-def run_command_line(start: str, guide: str) -> None:
-    """Run the guide's indented command line that begins with ``start``."""
-    (line,) = re.findall(rf"^    ({start} .*)", guide.replace("\\\n", ""), re.MULTILINE)
+def run_command_line(line: str) -> None:
     program, *arguments = shlex.split(line)
     subprocess.run([Path(sys.executable).with_name(program), *arguments], check=True, timeout=TIMEOUT)
 
@@ -120,7 +130,10 @@ def test_restored_node_has_the_votes_of_the_backup(
                 await db.save_snapshot("backup.db")
                 await db.call(votes.add, "ann")
             await trio.Path("n1.etcd").rename("aside")
-            run_command_line("tercetutl snapshot restore", GUIDE.replace("127.0.0.1:7001", address))
+            run_command_line(
+                "tercetutl snapshot restore backup.db --name n1 --data-dir n1.etcd"
+                f" --initial-cluster n1=http://{address} --initial-advertise-peer-urls http://{address}"
+            )
             async with member(peers=program["PEERS"], initial_cluster_state="existing") as db:
                 assert await db.call(votes.add, "ann") == 2
 
@@ -130,8 +143,9 @@ def test_restored_node_has_the_votes_of_the_backup(
 @pytest.mark.costly
 def test_certificates_have_the_documented_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run_command_line("tercet certs", REFERENCE)
-    names = set(re.findall(r"`(\w+\.(?:crt|key))`", REFERENCE))
+    section = (DOCS / "security.md").read_text().partition("# Certificates\n")[2].partition("\n#")[0]
+    run_command_line(re.findall(r"^    (tercet certs .*)", section, re.MULTILINE)[0])
+    names = set(re.findall(r"`(\w+\.(?:crt|key))`", section))
     assert names
     assert names <= {path.name for path in Path("certs").iterdir()}
 
@@ -151,9 +165,11 @@ async def main():
 
 trio.run(main)
 """)
-    create, export, certificate = sections(GUIDE)[SECRET_HEADING]
+    create, export = COMMANDS[SECRET_HEADING]
+    options = "--cacert certs/ca.crt --cert certs/app.crt --key certs/app.key"
+    certificate = Command("tercet certs --from-secret --client app", [options])
     tool = f"tercetctl --endpoints 127.0.0.1:{client}"
-    etcdctl = f"ETCDCTL_API=3 etcdctl --endpoints https://127.0.0.1:{client} {certificate.shown[0]}"
+    etcdctl = f"ETCDCTL_API=3 etcdctl --endpoints https://127.0.0.1:{client} {options}"
     failed = "exit status 1"
     commands = [
         Command("python node.py", ["n1 needs a secret", failed]),
@@ -177,16 +193,18 @@ trio.run(main)
 
 
 def test_each_quoted_mismatch_is_in_the_code() -> None:
-    section = GUIDE.partition(f"## {SECRET_HEADING}")[2].partition("\n## ")[0]
-    quotes = re.findall(r"`(.*?)`", " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE)))
+    messages = re.findall(r"^\| (.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
+    quotes = re.findall(r"`((?:has|may) [\w ]+ secret)`", " ".join(messages))
     code = (ROOT / "net/tls/mismatch.py").read_text()
     assert quotes
     assert [quote for quote in quotes if quote not in code] == []
 
 
 def test_compaction_table_matches_the_code() -> None:
-    assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in REFERENCE
-    assert f" 1/{compactor._GROWTH_DIVISOR} " in REFERENCE
+    storage = (DOCS / "storage.md").read_text()
+    for page in (GUIDE, storage):
+        assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in page
+    assert f" 1/{compactor._GROWTH_DIVISOR} " in storage
 
 
 def read_until(process: subprocess.Popen[str], text: str) -> None:
@@ -199,12 +217,13 @@ def read_until(process: subprocess.Popen[str], text: str) -> None:
 def test_web_server_ends_with_its_member_and_on_sigterm(server: str, folder: Path, stack: ExitStack) -> None:
     ports = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
-    web = folder / "web.py"
+    web = folder / f"on_{server}.py"
+    source = ON_UVICORN if server == "uvicorn" else (folder / "web.py").read_text()
     option = f"listen_client_urls={endpoint!r} if name == 'n1' else None"
-    web.write_text(web.read_text().replace("peers=PEERS", f"peers=PEERS, {option}"))
+    web.write_text(source.replace("peers=PEERS", f"peers=PEERS, {option}"))
 
     def start(name: str) -> subprocess.Popen[str]:
-        command = [sys.executable, f"on_{server}.py", name, str(ports[name])]
+        command = [sys.executable, web.name, name, f"127.0.0.1:{ports[name]}"]
         process = stack.enter_context(
             subprocess.Popen(command, cwd=folder, text=True, stderr=subprocess.PIPE)
         )
@@ -245,3 +264,50 @@ def test_web_server_ends_with_its_member_and_on_sigterm(server: str, folder: Pat
     read_until(n1, "quorum")
     n1.terminate()
     assert n1.wait(TIMEOUT) == -signal.SIGTERM
+
+
+def block_with(start: str) -> str:
+    """Return the guide's only code block that begins with ``start``."""
+    (block,) = re.findall(rf"^```\w+\n({re.escape(start)}.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
+    return str(block)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+@pytest.mark.needs("ip", "curl")
+def test_service_runs_on_three_hosts_under_systemd_and_replaces_a_lost_disk(tmp_path: Path) -> None:
+    download = [sys.executable, "-m", "pip", "download", "--quiet", f"--dest={tmp_path / 'wheels'}"]
+    subprocess.run(
+        [*download, "--python-version=3.11", "--only-binary=:all:", "fastapi", "hypercorn"], check=True
+    )
+    files = {
+        "votes.py": re.sub(r"PEERS = .*\n", block_with("PEERS"), block_with("# votes.py")),
+        "web.py": block_with("# web.py"),
+        "votes.service": block_with("[Unit]"),
+    }
+    export, wait, vote = COMMANDS["Check the cluster's health"]
+    with open_workstation(tmp_path, host_count=3) as workstation:
+        workstation.follow(COMMANDS[SECRET_HEADING])
+        files["votes.secret"] = (workstation.checkout / "votes.secret").read_text()
+        for number, host in enumerate(workstation.hosts, 1):
+            shutil.copytree(workstation.checkout, host.root / "path/to/tercet", symlinks=True)
+            (host.root / "etc/hosts").write_text("".join(f"10.0.0.{n} n{n}.example.com\n" for n in (1, 2, 3)))
+            for name, text in files.items():
+                (host.root / "root" / name).write_text(text)
+            host.run("cd /root\n" + block_with("useradd").replace("NODE=n1", f"NODE=n{number}"))
+
+        first, second, third = workstation.hosts
+        request = block_with("touch").strip()
+        wait_until("n1 logs the request", lambda: request in first.run("journalctl -u votes"))
+        first.run(request)
+
+        # The workstation cannot resolve the names, so a host takes its place.
+        check = f"""
+            set -a; . /etc/votes.env; PATH=$PATH:/opt/votes/bin; {export.text}
+            until curl -s -o /dev/null n2.example.com:8000; do sleep 1; done
+            {wait.text}
+            {vote.text}
+        """
+        assert third.run(check).splitlines() == [*wait.shown, *vote.shown]
+        second.run("systemctl stop votes; rm -r /var/lib/votes; systemctl start votes")
+        assert third.run(check).splitlines() == [*wait.shown, "2"]

@@ -1,4 +1,4 @@
-"""Check that each guide starts with its install command, for pip and for uv, with the extra that it needs."""
+"""Check the install commands: those of install.md, and of the pages that are read without it."""
 
 from __future__ import annotations
 
@@ -9,29 +9,11 @@ import pytest
 
 from tests.support.paths import ROOT
 
-#: The extra of each guide, or None if the base package is enough.
+#: The extra of each page, or None if the base package is enough.
 EXTRAS: dict[str, str | None] = {
-    "docs/auth.md": None,
-    "docs/campaigns.md": "testing",
-    "docs/client.md": None,
     "docs/course/index.md": None,
-    "docs/embed.md": "testing",
-    "docs/find-a-bug.md": "testing",
-    "docs/histories.md": "testing",
     "docs/lab.md": None,
-    "docs/linearizability.md": "testing",
-    "docs/operations.md": None,
-    "docs/runbooks.md": None,
-    "docs/snapshots.md": None,
-    "docs/state-machine-features.md": None,
-    "docs/state-machine-operations.md": None,
-    "docs/state-machine-recipes.md": None,
-    "docs/state-machines.md": "testing",
-    "docs/sync-client.md": None,
     "docs/teaching.md": None,
-    "docs/testing.md": "testing",
-    "docs/tutorial/1-one-member.md": "testing",
-    "docs/web-application.md": "testing",
     "docs/zh/course/index.md": None,
     "docs/zh/lab.md": None,
     "docs/zh/teaching.md": None,
@@ -59,9 +41,11 @@ def test_guide_starts_with_its_install_commands(guide: str) -> None:
     assert re.search(rf"^uv (add|add --dev|tool install|pip install) {target}\s", code, re.MULTILINE)
 
 
-def test_guides_that_simulate_install_the_testing_extra() -> None:
-    simulating = [guide for guide in EXTRAS if "@tercet.simulate" in (ROOT / guide).read_text()]
-    assert {EXTRAS[guide] for guide in simulating} == {"testing"}
+def test_install_page_installs_the_testing_extra_for_the_tutorial() -> None:
+    page = (ROOT / "docs/install.md").read_text()
+    for tool in ("pip install", "uv add"):
+        assert f"\n{tool} '/path/to/tercet[testing]'" in page
+    assert "(../install.md) with the extra `testing`" in (ROOT / "docs/tutorial/1-one-member.md").read_text()
 
 
 def test_documents_install_from_a_checkout_with_extras_that_exist() -> None:

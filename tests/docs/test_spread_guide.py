@@ -18,7 +18,7 @@ from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.costly
 
-PAGES = ("spread.md", "reference/spread.md", "concepts/commands.md", "concepts/leases.md")
+PAGES = ("spread.md", "concepts/commands.md", "concepts/leases.md")
 TEXT = "\n".join((DOCS / page).read_text() for page in PAGES)
 BLOCKS: list[str] = re.findall(r"```(?:python|sql)\n(.*?)```", TEXT, re.DOTALL)
 simulate_once = tercet.simulate(faults="none", seeds=0)

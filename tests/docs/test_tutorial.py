@@ -46,7 +46,10 @@ def files_after(chapters: list[Path]) -> dict[str, str]:
 
 def save(files: dict[str, str], directory: Path) -> None:
     for name, text in files.items():
-        (directory / name).write_text(text)
+        path = directory / name
+        # A node that has just started in the background could otherwise read a truncated file.
+        if not path.exists() or path.read_text() != text:
+            path.write_text(text)
 
 
 def run_until_error(command: Command, directory: Path) -> None:
@@ -89,10 +92,9 @@ def test_chapter_produces_the_shown_output(
                 run_commands([Command(command.text, [*command.shown, "exit status 1"])], shell)
 
 
-@pytest.mark.parametrize("number", [4, 7])
-def test_complete_program_is_the_result_of_the_edits(number: int) -> None:
-    program = files_after(CHAPTERS[:number])["jobs.py"]
-    assert CHAPTERS[number - 1].read_text().endswith(f"```python\n{program}```\n")
+def test_complete_program_is_the_result_of_the_edits() -> None:
+    program = files_after(CHAPTERS)["jobs.py"]
+    assert CHAPTERS[-1].read_text().endswith(f"```python\n{program}```\n")
 
 
 @pytest.mark.nightly

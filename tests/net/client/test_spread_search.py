@@ -18,7 +18,7 @@ pytestmark = pytest.mark.costly
 
 KEYS = ["a", "b", "c"]
 PEERS = {name: name for name in ("c1", "c2", "c3")}
-#: What docs/reference/spread.md states for the default TTL and timeout.
+#: What docs/spread.md states for the default TTL and timeout.
 RECOVERY_SECONDS = 15
 
 #: A method of ``Participant``, a part of its source, and what replaces that.

@@ -1,4 +1,4 @@
-"""The contract of every block (docs/reference/client.md), at every suspension point.
+"""The contract of every block (docs/client.md), at every suspension point.
 
 Each test runs a block once to list its points (see ``trial``), and then once for each point. ``runs`` has the
 checks. To check a new block, add it to ``BLOCKS``. To check another way to cancel, add it to ``RUNTIMES``.
