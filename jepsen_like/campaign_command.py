@@ -318,6 +318,23 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     integers and strings, and the text of any others.
 
     With --endpoints, the members' hashes are compared only if the user has the role root.
+
+    In the directory, starts.jsonl lists the options, the seeds and the version, and campaign.jsonl gets each
+    result. With --fail-fast, a campaign that has failed counts as finished.
+
+    By default, most runs have a state machine, and about half have spread. In the summary, 'runs per feature'
+    counts the runs in which a workload has completed an iteration. 'shared clients' counts the batches and
+    hedges of machine-register. The search after a hypothetical failure ignores --faults, --workload, --nodes
+    and --minutes.
+
+    --faults none also disables the faults of a workload file. Dask's workers receive that file with the
+    modules that it imports from its directory. A worker with another version of Tercet is reported and left
+    out.
+
+    With --against, each server's process group is killed when the campaign ends, even after SIGKILL. A
+    partition counts as fired only if a relay has held back data. After rot and cut-tail, the member is
+    replaced whether or not it detects the damage. With --endpoints, the campaign exits with 2 and names its
+    prefix if it cannot delete that.
     """
     credentials = _credentials_for(credential_flags, has_endpoints=bool(endpoints))
     urls = parse_endpoints(endpoints, has_tls=credentials.tls is not None)
@@ -543,6 +560,8 @@ def replay(
     Real processes get the same faults, but their runs are not deterministic. A plan that names a program,
     a Python file or endpoints needs --trust for each of them. A stored run has no credentials, so repeat the
     TLS and login options for its endpoints.
+
+    A retired knob causes a warning, and is ignored.
     """
     plan = _load_trusted_plan(run_folder, trusted)
     credentials = _credentials_for(credential_flags, has_endpoints=bool(plan.endpoints))
@@ -781,6 +800,9 @@ def report(
 
     Several directories of one campaign are merged. Exit code 0: all seeds are valid; 1: at least one failed;
     2: a seed is unknown or missing, or the directories have different options or versions.
+
+    If several directories have the same seed, its worst result counts. The seeds that a campaign has left out
+    because of --minutes count as missing.
     """
     if seed is not None and seeds:
         raise click.UsageError("--seeds applies to a summary, and not to the report of one --seed")

@@ -165,6 +165,9 @@ def check(
     In etcd's robustness reports, the store starts empty, leases never expire, and a request that returned an
     error may still take effect. Create revisions, leases and versions are derived from the writes and events.
     If those lack a revision, a contradiction gives unknown. So does an unknown field.
+
+    For Maelstrom's lin-kv, run 'tercet check store/latest'. Its keys start empty. In a log, keys and values
+    must be UTF-8, or the whole file UTF-16.
     """
     if initial and callable(model):
         raise click.UsageError("--initial does not apply to a class: set the initial state in the class")

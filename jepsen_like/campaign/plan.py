@@ -95,6 +95,31 @@ Clients: TypeAlias = WorkloadRun | UserWorkload
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Every input of a run except the code. Its ``repr`` is a call of ``Plan.of`` that recreates it.
 
+    Clusters with peers:
+        In most plans with ``has_peers``, nodes crash or are isolated during the founding, as
+        ``founding_fault`` shows. A checker requires one founding, a new ID for each empty node, and one join
+        at a time.
+
+        With 3 or more members, a ``runbook`` can follow the checks of the history. It comes last, because the
+        loss of a majority may lose acknowledged writes. There are four:
+
+        - "stray-nodes" starts a clone and other nodes that do not belong. None may be admitted.
+        - "leave-and-join" lets a member leave while others are down, and join again while it lags. The
+          departure and the promotion must wait.
+        - "lost-members-return" recovers one member. The others return with their data, and then empty. They
+          must not elect a leader, and fencing tokens must rise.
+        - "lost-disks" wipes and restores nodes. No second cluster may start.
+
+    Other conditions:
+        About half of the runs with a lasting fault also have an application, with embedded and connected
+        nodes. Its commands, timers, locks and tasks must make progress within a bound.
+
+        With the workload ``fixed-rate``, the members are 30 ms apart. A load drops new operations while the
+        arrivals of 6 s are pending.
+
+        In some runs, members' tasks sleep briefly where they yield, so that messages can arrive there. The
+        programs of a test are not delayed.
+
     Attributes:
         seed: Determines latencies, timeouts, task order and the requests.
         nodes: The number of members.

@@ -218,6 +218,9 @@ class History:
         A call that has raised ``Rejected`` is ignored. The check does not verify that the model would reject
         it.
 
+        With a class as the model, even a valid history can exhaust the limits of the search, if more than a
+        few percent of its outcomes are unknown.
+
         Args:
             model: A class, such as a ``StateMachine``, that has a method for each recorded name and is
                 created without arguments. Or a built-in model: "register" (``read()``, ``write(value)``),

@@ -23,6 +23,21 @@ class ServerError(RuntimeError):
     PostgreSQL runs with UTF-8 and UTC, and without autovacuum, JIT and ``fsync``. Redis takes no periodic
     snapshots. While it is idle, an expiry notification can be late. A server that computes for 60 s of real
     time raises ``ProgramHung`` instead of this error.
+
+    Under root, the servers run as the user ``nobody``, which needs read access to their programs. They listen
+    only on Unix sockets, and end with the run, even if the test is killed. Of Redis, only the keys and
+    functions outlast the set-up.
+
+    A paused server does not respond until its host resumes. After a kill, a statement that was already
+    waiting can still take effect. PostgreSQL's ``tcp_keepalives_...`` and ``tcp_user_timeout``, libpq's
+    equivalents, and Redis's ``tcp-keepalive`` apply as on Linux.
+
+    The C library libpq uses the simulated network only in a test with a PostgreSQL server, and only if it is
+    not linked statically. It reads its files, such as ``~/.pgpass``, from the real disk.
+
+    The seed determines the servers' process IDs, their random values, and the order of the sessions that one
+    ``COMMIT`` wakes. A few values still vary, such as Redis's memory statistics. A replay that passes is
+    therefore tried up to 3 times.
     """
 
 

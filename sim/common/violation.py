@@ -107,6 +107,15 @@ class PropertyViolation(AssertionError):
     They do not fail a test with ``lying-disk``, and they stop if members of different incarnations of the
     cluster talk to each other. A replay and a test with ``@given`` always have them.
 
+    A leak or a delay rarely makes a request fail, so these properties name the member and its counter or
+    task:
+
+    - "exact counters": A counter of admitted bytes or slots equals the sum over its holders.
+    - "no lost wake-up": No task sleeps while its queue has work.
+    - "bounded wait": Local work, such as WAL writes and applying, keeps advancing.
+    - "followers catch up": After the clients have stopped, every member applies the leader's whole log.
+    - "no work remains": Every counter, queue and lock then becomes zero, empty or free.
+
     Example::
 
         async def read():

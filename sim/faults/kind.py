@@ -32,6 +32,10 @@ Subject: TypeAlias = Literal[
 class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True, omit_defaults=True):
     """One fault, which starts at a time or at an event. See ``docs/faults.md`` for the kinds.
 
+    The events "call", "return" and "await", and the failpoints ``adopt.*``, need a simulated test. A mark
+    that no member can reach, such as "configuration joint", is rejected. A command of an authenticated user
+    counts as "entry AS_USER".
+
     Example::
 
         tercet.Fault(at=500, kind="power-cut", duration=800, targets=("leader",))

@@ -61,7 +61,11 @@ _READ_ONLY_OPNAME_PREFIXES: Final = (
 
 
 class ProgramHung(BaseException):
-    """A program neither waited in the simulator nor returned. The message has its stack."""
+    """A program neither waited in the simulator nor returned. The message has its stack.
+
+    A program also blocks outside the simulator on a method that was bound before the run, as in ``acquire =
+    lock.acquire``, and on an ``io.BufferedRWPair`` that threads share.
+    """
 
     #: The sites at which other threads were preempted meanwhile. Such a thread may hold a lock in C code.
     preempted_at: frozenset[str] = frozenset()
