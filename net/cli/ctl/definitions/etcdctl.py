@@ -352,7 +352,10 @@ _COPIES: Final = (
                 long="Stores an etcd node backend snapshot to a given file\n\n"
                 "The file includes every write that was acknowledged before the command began, or the\n"
                 "command fails. With --allow-stale, it saves the member's state without a quorum, and\n"
-                "prints its revision.",
+                "prints its revision.\n\n"
+                "A learner of etcd cannot confirm that it is current, so choose a voter there. The command\n"
+                "fails on a member that a CORRUPT alarm names, unless you pass --allow-stale. An alarm for\n"
+                "member 0 names none. The file is written as <filename>.part, verified, and then renamed.",
                 flags=(bool_flag("allow-stale", "Save the member's state without a quorum", hidden=True),),
             ),
             *(command._replace(hidden=True) for command in SNAPSHOT_FILES),
