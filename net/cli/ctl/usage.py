@@ -17,7 +17,8 @@ _NAME_WIDTH = 11
 def help_text(program: Program, path: tuple[Command, ...]) -> str:
     """Return the help of the last command in ``path``."""
     if not program.has_etcdctl_layout:
-        return usage_text(program, path)
+        description = f"{path[-1].long}\n\n" if path[-1].is_ours else ""  # etcdutl prints none
+        return description + usage_text(program, path)
     return (
         f"{path[-1].long or path[-1].short}\n\n{usage_text(program, path)}"
         f'Use "{program.root.name} options" for a list of global command-line options '

@@ -36,6 +36,13 @@ def run(capfd: pytest.CaptureFixture[str], *words: str, env: Mapping[str, str] =
     return status, out, err
 
 
+def test_help_of_recover_has_the_description_to_which_errors_refer(capfd: pytest.CaptureFixture[str]) -> None:
+    [recover] = [command for command in ETCDUTL.root.children if command.name == "recover"]
+    assert run_program(ETCDUTL, ["recover", "--help"], {}) == 0
+    assert recover.long
+    assert recover.long in "".join(capfd.readouterr())
+
+
 def test_flags_parse_in_any_syntax_and_position() -> None:
     words = ["a", "--limit=3", "-p", "b", "--write-out", "json", "--timeout=1m", "--", "-x"]
     parsed = parse_flags(FLAGS, words)
