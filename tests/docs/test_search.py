@@ -44,7 +44,7 @@ QUERIES = {
     "migrate": ["migrate from etcd"],
     "monitoring": ["Prometheus metrics", "web console"],
     "troubleshooting": ["database space exceeded", "TercetMemberDamaged"],
-    "performance": ["how fast is it", "benchmark"],
+    "performance": ["how fast is Tercet", "benchmark"],
     "install": ["install with uv"],
     "reference/limits": ["maximum request size"],
 }
