@@ -88,7 +88,7 @@ KNOWN_TO_GROW = (
     "core.auth.commands.AuthCommands._role_list",
     "core.auth.store.AuthStore.delete_role",
     # Filling one page, of a fixed size
-    "core.etcd.bbolt.writer._leaf_parts",
+    "core.etcd.bbolt.writer.BucketWriter._leaf_body",
 )
 _MEMBER_CODE = re.compile(r"tercet\.(core|net)\.(?!client\.)")
 #: A real member runs everything below these functions in a thread.
