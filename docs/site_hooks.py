@@ -38,7 +38,7 @@ _LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 _LESSON = re.compile(r"`tercet lesson play(?: ([a-z][a-z0-9-]*))?`")
 _PYODIDE = ROOT / ".tools" / "browser"  # from ``make docs PYODIDE=1``
 
-#: Some file systems cannot tell SECURITY.md from security.md.
+#: Some file systems cannot distinguish SECURITY.md from security.md.
 _RENAMED = {"README.md": "index.md", "SECURITY.md": "threat-model.md"}
 
 _API = "reference/api/"

@@ -1,4 +1,4 @@
-"""What the leader and ``tercetctl`` share about the requests of ``lifecycle``, which is slow to import."""
+"""Definitions that the leader and ``tercetctl`` share for the requests of ``lifecycle``, which is slow to import."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def _read_current_revision(client: BlockingClient) -> int:
     try:
         return client.call("/etcdserverpb.KV/Range", request, rpc.RangeResponse).header.revision
     except RequestTimedOut as timeout:
-        # The cause tells a member that is down, which --allow-stale cannot save, from one without a quorum.
+        # The cause shows whether the member is down, or lacks a quorum. --allow-stale helps with the latter.
         if isinstance(timeout.__cause__, TercetError):
             raise timeout.__cause__ from None
         raise
