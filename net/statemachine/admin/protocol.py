@@ -1,4 +1,4 @@
-"""Definitions that the leader and ``tercetctl`` share for the requests of ``lifecycle``, which is slow to import."""
+"""Definitions of ``lifecycle`` that ``tercetctl`` needs too. That module is slow to import."""
 
 from __future__ import annotations
 
