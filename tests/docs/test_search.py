@@ -49,7 +49,7 @@ QUERIES = {
     "reference/limits": ["maximum request size"],
 }
 #: The paths of the pages in the list of results.
-RESULTS = "[...document.querySelectorAll('.md-search-result__item > a')].map(link => link.pathname)"
+RESULTS = "[...document.querySelectorAll('.md-search-result__item')].map(item => item.firstChild.pathname)"
 
 
 @pytest.fixture(scope="module")
