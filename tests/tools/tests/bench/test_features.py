@@ -6,8 +6,9 @@ import os
 
 import pytest
 
+from tests.support.paths import DOCS
 from tests.tools.bench.features.catalog import FEATURES
-from tests.tools.bench.features.command import PACKAGES, PEERS, Round, measure, table_row
+from tests.tools.bench.features.command import HEADER, PACKAGES, PEERS, Round, measure, table_row
 from tests.tools.bench.features.stopwatch import Sample
 
 COMPARED = ("List 1,000 keys", "Get 100 bytes", "Put 2 keys in a `txn`", "Hold 2 locks in turn")
@@ -36,3 +37,13 @@ def test_row_has_the_medians_of_times_and_of_ratios() -> None:
 def test_row_without_a_peer_has_no_ratio_to_it() -> None:
     rounds = [Round(Sample(0.001, 0.001), Sample(0.002, 0.001), None)]
     assert table_row("Query", "CLI", rounds) == "| Query | CLI | 1.0 | 1.0 |  |  | 1.50 |"
+
+
+def test_documented_table_has_the_columns_and_loads_of_the_tool() -> None:
+    _, _, rest = (DOCS / "performance.md").read_text(encoding="utf-8").partition(f"{HEADER}\n")
+    documented = {row.split("|")[1].strip() for row in rest.partition("\n\n")[0].splitlines()}
+    titles = {
+        each.title.format(f"{size:,}") for each in FEATURES.values() for size in (each.small, each.large)
+    }
+    assert documented
+    assert documented <= titles
