@@ -305,7 +305,7 @@ function membershipMenu(timeline, step, member) {
   const rows = joint ? [rowOf(EVENTS.leaveJoint, receiver)] : [];
   for (const { name, isNew, changes } of [joining[0], ...existing]) {
     const join = isNew ? `join ${name},` : "";
-    rows.push(...changes.map(([text, change]) => [text, join + `change ${receiver} ${change}`]));
+    rows.push(...changes.map(([text, change]) => [text, `${join}change ${receiver} ${change}`]));
   }
   const openForm = (submit) => openChangeForm(receiver, [...existing, ...joining], submit);
   rows.push(["several changes together …", openForm]);
