@@ -31,11 +31,23 @@ class Proxy:
     port: int
     url: str
     process: subprocess.Popen[bytes]
-    reload_signal: signal.Signals
+    kind: str
+    log: Path
 
     def reload(self) -> None:
         """Start new workers. The old ones end their connections gracefully."""
-        self.process.send_signal(self.reload_signal)
+        if self.kind == "nginx":
+            self.process.send_signal(signal.SIGHUP)
+            return
+
+        # HAProxy accepts connections before its master has started, and that ignores the signal until then.
+        def is_reloading() -> bool:
+            if "Reloading" in self.log.read_text():
+                return True
+            self.process.send_signal(signal.SIGUSR2)
+            return False
+
+        wait_until("HAProxy reloads", is_reloading)
 
 
 @contextmanager
@@ -59,7 +71,7 @@ def running_proxy(
         wait_until(f"{kind} listens or exits", lambda: _accepts(port) or process.poll() is not None)
         assert process.poll() is None, (directory / "proxy.log").read_text()
         url = f"{'http' if tls is None else 'https'}://{HOST}:{port}"
-        yield Proxy(port, url, process, signal.SIGHUP if kind == "nginx" else signal.SIGUSR2)
+        yield Proxy(port, url, process, kind, directory / "proxy.log")
     finally:
         process.terminate()
         wait_or_kill(process, 10)
