@@ -191,7 +191,8 @@ def test_filter_finds_a_group_after_many_other_jobs(tmp_path: Path, page: Browse
         assert "999999" in page.evaluate(TEXT)
 
         add_other_jobs(SKIPPED_MAX, 2 * SKIPPED_MAX)
-        expect(page, f"{JOB_COUNT} === 'an unknown number of jobs'")
+        # A refresh during the additions may have read the list before the count, and still show the job.
+        expect(page, f"{JOB_COUNT} === 'an unknown number of jobs' && !{TEXT}.includes('999999')")
         page.evaluate("document.querySelector('[data-part^=Jobs] .between button:last-child').click()")
         expect_text(page, "999999")
 
