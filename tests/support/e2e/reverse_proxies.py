@@ -40,7 +40,7 @@ class Proxy:
             self.process.send_signal(signal.SIGHUP)
             return
 
-        # HAProxy accepts connections before its master has started, and that ignores the signal until then.
+        # HAProxy accepts connections before its master has started. Until then, the signal is lost.
         def is_reloading() -> bool:
             if "Reloading" in self.log.read_text():
                 return True
