@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -16,16 +17,23 @@ class _Series(NamedTuple):
     labels: Labels
 
 
+@dataclass(slots=True)
+class Total:
+    """The value of one counter or gauge."""
+
+    value: float = 0.0
+
+
 class ClientMetrics:
     """Counters and gauges. ``metric_names.DEFINITIONS`` has their types and help texts."""
 
     def __init__(self) -> None:
-        self._totals: defaultdict[_Series, float] = defaultdict(float)
+        self._totals: defaultdict[_Series, Total] = defaultdict(Total)
         self._measured: list[tuple[_Series, Callable[[], float]]] = []
 
-    def add(self, metric: str, amount: float = 1, /, **labels: str) -> None:
-        """Add to a counter or a gauge, which starts at 0 and lasts as long as the client."""
-        self._totals[_Series(metric, tuple(sorted(labels.items())))] += amount
+    def total(self, metric: str, /, **labels: str) -> Total:
+        """Return a counter or a gauge. It starts at 0, and is exported for as long as the client exists."""
+        return self._totals[_Series(metric, tuple(sorted(labels.items())))]
 
     @contextmanager
     def measuring(self, metric: str, read: Callable[[], float], /, **labels: str) -> Iterator[None]:
@@ -41,7 +49,7 @@ class ClientMetrics:
         """Return the current values, each with these further labels."""
         from .metrics import Sample  # lazy: slow to import
 
-        values = dict(self._totals)
+        values = {series: total.value for series, total in self._totals.items()}
         for series, read in self._measured:
             value = read()
             values[series] = max(value, values.get(series, value))

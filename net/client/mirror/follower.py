@@ -144,7 +144,7 @@ class Follower:
         rejected_backoff = Backoff(self._client.world, maximum=_REJECTED_PAUSE_SECONDS_MAX)
         metrics = self._client.metrics
         name = self._config.name
-        metrics.add("tercet_mirror_reloads_total", 0, table=name)
+        metrics.total("tercet_mirror_reloads_total", table=name)  # exports 0
         try:
             with self._scope, metrics.measuring("tercet_mirror_age_seconds", self.age, table=name):
                 while True:
@@ -244,7 +244,7 @@ class Follower:
         self._error = None
         self._loading.record(response)
         if response.is_first_page and self._loading.count > 1:
-            self._client.metrics.add("tercet_mirror_reloads_total", table=self._config.name)
+            self._client.metrics.total("tercet_mirror_reloads_total", table=self._config.name).value += 1
 
     def _publish(self, confirmed_at: float) -> None:
         if self.is_running:  # ``stop`` may be called while a response is waiting for this task
