@@ -154,6 +154,11 @@ def decode_key(data: bytes) -> Any:
     return key
 
 
+def decode_last_int(data: bytes) -> int:
+    """Return the int that ends a tuple key, without decoding the other parts."""
+    return int.from_bytes(data[-1 - _INT_BYTES : -1]) - _INT_OFFSET
+
+
 def key_type_of(shape: Shape, length: int | None = None) -> Any:
     """Return a type that encodes keys of a stored shape, or only the first ``length`` parts of a tuple."""
     kind = shape.kind.partition("(")[0]  # without its constraints

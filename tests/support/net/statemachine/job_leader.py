@@ -38,7 +38,7 @@ def join(
 
 def report_all(leader: Harness, ending: Ending = Ending.FINISHED, error: str = "", worker: int = 1) -> int:
     """End the attempts of a worker, and return their number."""
-    reports = [(token, ending, error) for _, token in stored(leader).attempts.keys(prefix=(worker,))]
+    reports = [(token, ending, error) for token in stored(leader).tokens_of(worker)]
     if reports:
         assert (
             leader.call("jobs.report", worker, stored(leader).workers[worker].slots, reports, False) is None
