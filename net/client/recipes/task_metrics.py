@@ -20,18 +20,25 @@ class TaskMetrics:
         self._total = total
 
     def count(self, event: TaskEvent) -> None:
-        """Update the metrics for one event."""
+        """Update the metrics for one event of ``spread``."""
         match event.kind:
             case "start":
-                self._total("tasks").value += 1
-                self._total("task_starts_total").value += 1
+                self.count_start()
             case "end":
-                self._total("tasks").value -= 1
-                self._total("task_ends_total", reason=str(event.reason or "cancelled")).value += 1
+                self.count_end(str(event.reason))
             case "move":
                 self._total("moves_total", reason=str(event.reason)).value += 1
+
+    def count_start(self) -> None:
+        self._total("tasks").value += 1
+        self._total("task_starts_total").value += 1
+
+    def count_end(self, reason: str) -> None:
+        self._total("tasks").value -= 1
+        self._total("task_ends_total", reason=reason).value += 1
 
     def export_zeros(self) -> None:
         """Export the block before its first task, so that an idle process differs from a missing one."""
         self._total("tasks")
         self._total("task_starts_total")
+        self._total("task_ends_total", reason="failed")  # or Prometheus' ``rate`` would miss the first one

@@ -44,6 +44,7 @@ def test_spread_is_exported_only_by_its_own_client_and_blocks_of_one_name_add_up
             assert await scrape(db, "feeds") == {
                 "tercet_spread_tasks": 0,
                 "tercet_spread_task_starts_total": 2,
+                "tercet_spread_task_ends_total failed": 0,
                 "tercet_spread_task_ends_total left": 2,
             }
             assert await other.metrics() == ""
@@ -64,6 +65,7 @@ def test_worker_exports_zeros_and_then_each_ending_without_a_cluster() -> None:
                 assert await scrape(db, "queue.jobs") == {
                     "tercet_work_tasks": 0,
                     "tercet_work_task_starts_total": 0,
+                    "tercet_work_task_ends_total failed": 0,
                 }
                 await db.call(Queue.add, [1])
                 await wait_for_counts(db, jobs=0)

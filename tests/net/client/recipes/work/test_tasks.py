@@ -53,7 +53,8 @@ class Bench:
         self.changed = WaitList()
         self.handles: list[Attempt] = []
         world = replace(world, clock=self.clock, report_task=self.events.append)
-        client: Any = SimpleNamespace(world=world, metrics=ClientMetrics())
+        self.metrics = ClientMetrics()
+        client: Any = SimpleNamespace(world=world, metrics=self.metrics)
         config = worker_config(Queue.jobs, self.task, (), "a", 1, (), TIMEOUT)
         log = TaskLog(self.clock, LOGGER, "the worker")
         self.tasks = Tasks(client, config, self.state, self.changed, log, nursery)
@@ -165,6 +166,38 @@ def test_simulation_learns_of_the_start_and_the_end(script: str, reason: Reason,
         await bench.run(script)
         start = TaskEvent("start", "queue.jobs", "a", 5, TOKEN, attempt=2)
         assert bench.events == [start, start._replace(kind="end", reason=reason, errors=errors)]
+
+    on_bench(test)
+
+
+@pytest.mark.parametrize(
+    ("script", "reasons"),
+    [
+        ("calls", ["returned"]),
+        ("raises", ["failed"]),
+        ("lacks space", ["failed"]),
+        ("waits", ["failed"]),
+        ("overruns", ["failed"]),
+        ("is cancelled", ["cancelled"]),  # as a thread that returns when it sees ``lost``
+        ("is cancelled, conflicts", ["cancelled"]),  # as one that calls ``check``
+        ("calls, block ends, waits", ["cancelled"]),
+        ("is cancelled, starts", []),
+    ],
+)
+def test_metrics_count_the_cause_of_an_end_however_the_task_reacts(
+    caplog: pytest.LogCaptureFixture, script: str, reasons: list[str]
+) -> None:
+    caplog.set_level(logging.CRITICAL, "tercet.work")  # a log record would read the real time
+
+    async def test(bench: Bench) -> None:
+        await bench.run(script)
+        counted = [
+            (sample.metric, dict(sample.labels).get("reason"), sample.value)
+            for sample in bench.metrics.samples()
+            if sample.value
+        ]
+        starts = [("tercet_work_task_starts_total", None, 1) for _ in reasons]
+        assert counted == starts + [("tercet_work_task_ends_total", reason, 1) for reason in reasons]
 
     on_bench(test)
 
