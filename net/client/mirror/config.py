@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final
 
 from tercet.net.statemachine.classes.definition import Definition, definition_of
 from tercet.net.statemachine.declare import TableField
+from tercet.net.statemachine.jobs.options import check_seconds
 
 #: With less, the confirmations would be a load of their own.
 AGE_SECONDS_MIN: Final = 0.1  # Fixed: a lower bound for an argument.
@@ -34,6 +36,8 @@ def mirror_config(table: object, prefix: tuple[Any, ...] | None, max_age: float)
     if not isinstance(table, TableField):
         raise TypeError(f"expected a Table of a state machine, as in db.mirror(Shop.orders), got {table!r}")
     check_age_limit(max_age, AGE_SECONDS_MIN)
+    if max_age != inf:
+        check_seconds("max_age", max_age)  # an int may be too large for a float
     definition = definition_of(table.machine)
     start, stop = (b"", b"") if prefix is None else definition.tables[table.name].key.prefix_range(prefix)
     return MirrorConfig(definition, table.name, prefix, start, stop, max_age)

@@ -7,6 +7,7 @@ poll* delivers changes early, and proves nothing: its member may be behind.
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -64,6 +65,7 @@ class Follower:
         self._config = config
         self._draft = Draft(config)
         self._scope = trio.CancelScope()
+        self._exported_age = ExitStack()
         self._error: TercetError | None = None  # of the last confirmation
         self._loading = Loading(client.world)
         self._poll_backoff = Backoff(client.world, maximum=self.interval)
@@ -83,6 +85,11 @@ class Follower:
         if not self.is_started:
             self.is_started = True
             self.is_running = True
+            metrics = self._client.metrics
+            name = self._config.name
+            metrics.total("tercet_mirror_reloads_total", table=name)  # exports 0
+            age = metrics.measuring("tercet_mirror_age_seconds", self.age, table=name)
+            self._exported_age.enter_context(age)
             self._client.connector.tasks.start_soon(self._run)
 
     def stop(self) -> None:
@@ -90,6 +97,7 @@ class Follower:
         self.is_started = True
         self.is_running = False
         self._scope.cancel()
+        self._exported_age.close()
         self._drop_copy()
 
     async def wait_for_news(self, seconds: float) -> None:
@@ -142,11 +150,8 @@ class Follower:
     async def _run(self) -> None:
         backoff = Backoff(self._client.world, maximum=min(1.0, self.interval))
         rejected_backoff = Backoff(self._client.world, maximum=_REJECTED_PAUSE_SECONDS_MAX)
-        metrics = self._client.metrics
-        name = self._config.name
-        metrics.total("tercet_mirror_reloads_total", table=name)  # exports 0
         try:
-            with self._scope, metrics.measuring("tercet_mirror_age_seconds", self.age, table=name):
+            with self._scope:
                 while True:
                     try:
                         await (self._confirm() if self._is_due() else self._poll())

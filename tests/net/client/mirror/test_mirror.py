@@ -83,6 +83,8 @@ def test_invalid_use_is_rejected():
         for table in (Flags, "flags.users", Queue.jobs):
             with pytest.raises(TypeError, match="expected a Table"):
                 db.mirror(table)
+        with pytest.raises(ValueError, match="max_age must fit into a float"):
+            db.mirror(Flags.users, max_age=10**400)
         for max_age in (0, -1, math.nan):
             with pytest.raises(ValueError, match=f"at least 0.1 seconds, got {max_age}"):
                 db.mirror(Flags.users, max_age=max_age)
@@ -213,8 +215,18 @@ def test_missing_state_machine_never_reads_as_empty():
             await db.call(Flags.delete, "a", 0)
             await users.latest()
             assert (await anext(changes))[1] == [("a", 0)]
-        await trio.sleep(0.01)
         assert await metric(db, "age_seconds") is None
+
+    run(test)
+
+
+def test_closed_mirror_does_not_count_as_the_oldest():
+    async def test(env, db):
+        async with db.mirror(Flags.users):
+            for _ in range(10):
+                async with db.mirror(Flags.users):
+                    pass
+                assert await metric(db, "age_seconds") < 1
 
     run(test)
 
