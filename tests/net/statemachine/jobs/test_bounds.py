@@ -195,7 +195,8 @@ def test_limit_on_writes_counts_only_the_value_whether_or_not_its_job_runs(slots
     join(leader, slots)
     for size in (19_980, 19_981, 19_982):
         assert leader.call("save", [1], size) is None
-    assert "writes 20,013 bytes" in leader.call("save", [1], 20_000).message
+    message = leader.call("save", [1], 20_000).message
+    assert "writes 20,013 bytes" in message and "only the name of a large input" in message
 
 
 def test_copies_for_running_attempts_have_a_limit_of_their_own() -> None:
