@@ -32,12 +32,14 @@ from .http.handlers import TEXT, Request, Response, plain_error
 ETCD_FAILPOINTS: Final[Mapping[str, str]] = {
     "raftBeforeSave": "wal.append.before",
     "raftAfterSave": "wal.append.after",
-    "raftAfterWALRelease": "wal.release.removed",
-    "raftBeforeApplySnap": "committer.install.staged",
-    "raftAfterApplySnap": "committer.install.done",
+    # etcd reaches these six only for a received snapshot. Its tests set one, then isolate the member and poll
+    # it. They would wait in vain for a member that had exited at an ordinary truncation of its log.
+    "raftBeforeSaveSnap": "committer.install.staged",
     "applyBeforeOpenSnapshot": "committer.install.renamed",
-    "raftBeforeSaveSnap": "committer.install.durable",
-    "raftAfterSaveSnap": "committer.release.announced",
+    "raftAfterSaveSnap": "committer.install.durable",
+    "raftBeforeApplySnap": "committer.install.durable",
+    "raftAfterApplySnap": "committer.install.done",
+    "raftAfterWALRelease": "committer.install.done",
     "beforeCommit": "committer.commit.before",
     "afterCommit": "committer.commit.after",
     "compactBeforeSetFinishedCompact": "committer.purge.done",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 from pathlib import Path
 
@@ -34,6 +35,25 @@ def test_crash_at_a_failpoint_loses_no_acknowledged_write(
         member.start()
         wait_until("the member is healthy again", member.healthy)
         assert len(cluster.etcdctl("get", "k", "--prefix", "--keys-only").split()) == len(done) == 5
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("name", ["raftAfterSaveSnap", "raftAfterWALRelease"])
+def test_failpoint_of_a_received_snapshot_ignores_the_truncation_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    port = free_ports(1)[0]
+    monkeypatch.setitem(os.environ, "GOFAIL_HTTP", f"{HOST}:{port}")
+    put = {"key": "aw==", "value": base64.b64encode(bytes(1 << 20)).decode()}
+    with Cluster(tmp_path, flags=["--snapshot-count=2", "--snapshot-catchup-entries=2"]) as cluster:
+        member = cluster.members[0]
+        set_failpoint(port, name)
+
+        def has_released_a_segment() -> bool:
+            assert member.http("/v3/kv/put", put), member.log
+            return "released a WAL segment" in member.log
+
+        wait_until("the log is truncated", has_released_a_segment)
 
 
 @pytest.mark.costly
