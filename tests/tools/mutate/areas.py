@@ -30,7 +30,7 @@ AREAS: Final = {
         "core/auth core/lease/workers.py net/server/auth",
         "tests/core/auth tests/core/lease tests/core/test_machine*.py tests/core/test_recorded_logs.py"
         " tests/net/server/auth"
-        " tests/net/statemachine/test_error_permissions.py",
+        " tests/net/statemachine/calls/test_error_permissions.py",
     ),
     "tls": Area(
         "net/tls net/config/access.py net/real/own_user.py",
@@ -74,7 +74,7 @@ AREAS: Final = {
         " net/statemachine/values/binary.py net/statemachine/values/call_types.py"
         " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
         " net/server/machines/rollout.py",
-        "tests/net/statemachine/test_*.py tests/net/server/machines",
+        "tests/net/statemachine/test_*.py tests/net/statemachine/[!j]*/test_*.py tests/net/server/machines",
     ),
     "services": Area(
         "net/member.py net/embed/embedded.py net/embed/in_process.py net/embed/directory_lock.py"
@@ -91,9 +91,10 @@ AREAS: Final = {
         " tests/net/membership/test_membership.py tests/net/membership/lifecycle/test_peers.py"
         " tests/net/membership/lifecycle/test_re[qv]*.py tests/net/client/test_connect.py"
         " tests/net/client/test_call_options.py tests/net/client/test_*machine*.py"
-        " tests/net/statemachine/test_*call*.py tests/net/statemachine/test_key_*.py"
-        " tests/net/statemachine/test_error_permissions.py tests/net/statemachine/test_invalid_requests.py"
-        " tests/net/statemachine/test_lifecycle.py tests/net/statemachine/test_renamed_class.py"
-        " tests/net/statemachine/test_deployments.py tests/net/membership/lifecycle/test_moves.py",
+        " tests/net/statemachine/*/test_*call*.py tests/net/statemachine/calls/test_key_*.py"
+        " tests/net/statemachine/calls/test_error_permissions.py"
+        " tests/net/statemachine/calls/test_invalid_requests.py"
+        " tests/net/statemachine/admin/test_lifecycle.py"
+        " tests/net/statemachine/deployment tests/net/membership/lifecycle/test_moves.py",
     ),
 }
