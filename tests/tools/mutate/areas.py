@@ -14,7 +14,8 @@ class Area(NamedTuple):
 
 AREAS: Final = {
     "store": Area(
-        "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py",
+        "core/raft core/wal core/mvcc core/lease net/storage net/background/lease_expiry.py"
+        " net/background/compactor.py",
         "tests/core/raft tests/core/wal tests/core/mvcc tests/core/lease tests/core/test_*.py"
         " tests/net/storage tests/net/background tests/net/server/services tests/net/replica"
         " tests/net/startup tests/net/sweeps",
@@ -27,17 +28,26 @@ AREAS: Final = {
         "tests/net/client/rpc tests/net/client/test_*.py tests/net/client/recipes tests/net/sweeps",
     ),
     "access": Area(
-        "core/auth core/lease/workers.py net/server/auth",
+        "core/auth core/lease/workers.py core/machine_rows.py net/server/auth net/server/http/connection.py"
+        " net/server/http/handlers.py net/server/console/handler.py net/server/console/*_state.py",
         "tests/core/auth tests/core/lease tests/core/test_machine*.py tests/core/test_recorded_logs.py"
-        " tests/net/server/auth"
+        " tests/net/server/auth tests/net/server/test_console_simulated.py tests/net/server/test_http.py"
+        " tests/net/server/test_http_simulated.py tests/net/server/test_log_level.py"
+        " tests/net/config/test_access.py"
         " tests/net/statemachine/calls/test_error_permissions.py",
     ),
     "tls": Area(
-        "net/tls net/config/access.py net/real/own_user.py",
+        "net/tls net/config/access.py net/config/peers.py net/config/resolve.py net/real/own_user.py"
+        " net/connections/listeners.py net/connections/dial.py net/common/address.py"
+        " net/common/secret_variables.py net/background/certificate_check.py net/cli/ctl/context.py"
+        " net/cli/ctl/passwords.py net/cli/ctl/tls.py net/cli/password_prompt.py",
         "tests/net/tls tests/net/config/test_access.py tests/net/config/test_command_line.py"
         " tests/net/background/test_certificate_check.py tests/net/server/auth"
         " tests/net/peers/test_reverse_authentication.py tests/net/client/test_connect.py"
-        " tests/net/real/test_own_user.py",
+        " tests/net/real/test_own_user.py tests/net/connections tests/net/config/test_urls.py"
+        " tests/net/config/test_compaction_by_size.py tests/net/cli/test_password_prompt.py"
+        " tests/net/cli/ctl/test_passwords.py tests/net/cli/ctl/test_secret_settings.py"
+        " tests/net/cli/ctl/test_command_line.py",
     ),
     "fencing": Area(
         "net/client/fencing.py net/client/conflict.py net/client/transaction.py net/client/txn_builder.py"
@@ -63,17 +73,32 @@ AREAS: Final = {
     "start": Area(
         "core/start.py core/data_paths.py core/revision_raise.py net/config/data_directory.py"
         " net/config/side_files.py net/membership/starting.py net/membership/lifecycle/start.py"
-        " net/startup/migrate.py",
+        " net/startup/migrate.py net/startup/recovery.py net/startup/vote_promise.py core/stored_identity.py"
+        " net/membership/bootstrap.py net/membership/force_flag.py net/membership/survivors.py",
         "tests/core/test_start.py tests/core/test_revision_raise.py tests/net/config/test_directory_format.py"
         " tests/net/config/test_side_files.py tests/net/startup tests/net/membership tests/net/test_member.py"
         " tests/net/storage/test_data_format.py tests/net/storage/test_durable_names.py"
         " tests/net/config/test_data_directory.py",
     ),
+    "files": Area(
+        "core/etcd/bbolt core/etcd/schema.py core/etcd/snapshot*.py net/client/snapshot_*.py"
+        " net/cli/ctl/snapshot_source.py net/cli/ctl/commands/snapshot_*.py net/cli/ctl/commands/recover.py"
+        " net/common/user_files.py sim/common/output_files.py",
+        "tests/core/etcd tests/net/client/test_snapshot_*.py tests/net/cli/ctl/test_snapshot_*.py"
+        " tests/net/cli/ctl/test_data_dir.py tests/net/common/test_user_files.py"
+        " tests/net/membership/test_recovery_*.py tests/reports/test_output_files.py",
+    ),
+    "mirrors": Area(
+        "net/client/mirror net/client/local_copy.py net/server/services/machine_table_keys.py",
+        "tests/net/client/mirror tests/net/client/test_observe.py tests/net/client/test_spread_table.py"
+        " tests/net/client/recipes/spread/test_table_view.py",
+    ),
     "evolution": Area(
         "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"
         " net/statemachine/values/binary.py net/statemachine/values/call_types.py"
         " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
-        " net/server/machines/rollout.py",
+        " net/server/machines/rollout.py net/statemachine/evolution net/statemachine/calls/idempotency.py"
+        " net/statemachine/calls/transaction.py net/statemachine/evaluator/call_runner.py",
         "tests/net/statemachine/test_*.py tests/net/statemachine/[!j]*/test_*.py tests/net/server/machines",
     ),
     "services": Area(

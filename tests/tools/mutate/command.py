@@ -54,7 +54,7 @@ def _changed_lines(commit: str, path: str) -> set[int]:
 
 
 def _mutants(source: Source, cache: Path) -> list[Mutant]:
-    operators = Path(__file__).with_name("operators.py").read_bytes()
+    operators = [Path(__file__).with_name(name).read_bytes() for name in ("operators.py", "source.py")]
     cached = cache / f"mutants-{digest(source.path, source.digest, operators)}"
     if not cached.exists():
         if find_spec("mutmut") is None:
@@ -89,6 +89,7 @@ def _report(results: Sequence[Result]) -> None:
 @click.option("--area", "area_names", multiple=True, type=click.Choice(list(AREAS)), default=list(AREAS),
               show_default="all", help="Take the code and the tests of this area. Repeatable.")  # fmt: skip
 @click.option("--diff", metavar="COMMIT", help="Only the statements that have changed since COMMIT.")
+@click.option("--operands", is_flag=True, help="Only the mutants that omit an operand of `and` or `or`.")
 @click.option("--survivors", type=_RESULTS_FILE, help="Only the survivors in these earlier results.")
 @click.option("--exclude", type=_RESULTS_FILE, help="Omit the mutants in these earlier results.")
 @click.option("--sample", type=click.IntRange(min=1), help="Draw this many of the mutants at random.")
@@ -103,6 +104,7 @@ def main(
     paths: Arguments,
     area_names: Arguments,
     diff: str | None,
+    operands: bool,
     survivors: Path | None,
     exclude: Path | None,
     sample: int | None,
@@ -134,6 +136,8 @@ def main(
         else:
             changed = _changed_lines(diff, path)
             mutants += [mutant for mutant in _mutants(source, cache) if changed & source.lines_of(mutant)]
+    if operands:
+        mutants = [mutant for mutant in mutants if sources[mutant.path].omits_operand(mutant)]
     if not mutants:
         raise click.ClickException("no mutant matches: select or change a statement inside a function")
     if survivors:

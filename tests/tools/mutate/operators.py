@@ -15,7 +15,7 @@ from typing import Final
 import libcst
 from mutmut.mutation import mutators
 
-from .source import Mutant, Source, digest, mutable_parts
+from .source import Mutant, Source, digest, mutable_parts, operand_omissions
 
 _OPERATORS: Final = (
     (libcst.BaseNumber, mutators.operator_number),
@@ -26,7 +26,6 @@ _OPERATORS: Final = (
     (libcst.CSTNode, mutators.operator_keywords),
     (libcst.BinaryOperation | libcst.UnaryOperation | libcst.AugAssign, mutators.operator_swap_op),
     (libcst.BooleanOperation | libcst.ComparisonTarget, mutators.operator_swap_op),
-    (libcst.BooleanOperation, lambda node: (node.left, node.right)),
 )
 #: Assertions, logs, metrics and coverage marks.
 _DIAGNOSTIC: Final = re.compile(r"assert\b|assert_never\(|raise AssertionError|[\w.]*probe\.\w+\(")
@@ -57,6 +56,7 @@ def _replacements(part: ast.AST, text: str) -> Iterator[str]:
             yield "pass"
         case ast.Raise() | ast.Break() | ast.Continue() | ast.Return(None):
             yield "pass"
+    yield from operand_omissions(part)
     tree = libcst.parse_module(text)
     for node in _walk(tree):
         for node_type, operator in _OPERATORS:

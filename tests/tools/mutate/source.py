@@ -57,6 +57,19 @@ def mutable_parts(statement: ast.stmt) -> list[ast.stmt | ast.expr]:
     return [] if hasattr(statement, "body") else [statement]
 
 
+def operand_omissions(part: ast.AST) -> Iterator[str]:
+    """Yield ``part`` as text once for each operand of an ``and`` or ``or`` in it, without that operand."""
+    pending = [part]
+    for node in pending:
+        if isinstance(node, ast.BoolOp):
+            for omitted in node.values:
+                rest = [value for value in node.values if value is not omitted]
+                changed = ast.BoolOp(node.op, rest) if len(rest) > 1 else rest[0]
+                yield ast.unparse(copy.deepcopy(part, memo={id(node): changed}))
+        if not isinstance(node, ast.JoinedStr):
+            pending.extend(ast.iter_child_nodes(node))
+
+
 class Source:
     """A module of the product. ``path`` is relative to the checkout."""
 
@@ -93,6 +106,9 @@ class Source:
     def lines_of(self, mutant: Mutant) -> set[int]:
         part = self._part_of(mutant)
         return set(range(part.lineno, (part.end_lineno or part.lineno) + 1))
+
+    def omits_operand(self, mutant: Mutant) -> bool:
+        return mutant.after in operand_omissions(self._part_of(mutant))
 
     def apply(self, mutant: Mutant) -> None:
         """Change the loaded module for the rest of this process."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ from click.testing import CliRunner
 from tests.support.paths import ROOT
 from tests.tools.mutate import command
 from tests.tools.mutate.areas import AREAS, Area
+from tests.tools.mutate.source import Mutant, Source, operand_omissions
 
 TESTS = """
 from tercet.core.lease.lessor import minimum_ttl
@@ -71,6 +73,38 @@ def test_diff_covers_every_package_and_no_match_is_an_error(
     result = CliRunner().invoke(command.main, ["--diff", "HEAD", "--cache", str(tmp_path)])
     assert "net/member.py" in compared
     assert result.exit_code == 1 and "no mutant matches" in result.output
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a and b and c", {"b and c", "a and c", "a and b"}),
+        ("not (a and b or c)", {"not c", "not (a and b)", "not (b or c)", "not (a or c)"}),
+        ("return f(a or b)", {"return f(a)", "return f(b)"}),
+        ("f'{a or b}' < c", set()),
+    ],
+)
+def test_omission_of_an_operand_keeps_the_others_and_their_grouping(text: str, expected: set[str]) -> None:
+    [statement] = ast.parse(text).body
+    assert set(operand_omissions(statement)) == expected
+
+
+def test_operands_selects_only_the_omissions_of_an_operand(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mutants(source: Source, _: Path) -> list[Mutant]:
+        function = "TlsSettings.usable"
+        before = ast.unparse(source.functions[function].statements[-1])
+        changes = [before.partition(" or ")[0], before.replace(" or ", " and "), "pass"]
+        return [Mutant(after, source.path, 1, function, -1, before, after) for after in changes]
+
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr(command, "AREAS", dict.fromkeys(AREAS, Area("net/tls/settings.py", "")))
+    monkeypatch.setattr(command, "_mutants", mutants)
+    monkeypatch.setattr(command, "Runner", lambda _: sys.exit())
+    for options, count in (([], 3), (["--operands"], 1)):
+        result = CliRunner().invoke(command.main, [*options, "--cache", str(tmp_path)])
+        assert f"{count} mutants match" in result.output
 
 
 def test_each_pattern_of_an_area_matches_a_path() -> None:
