@@ -12,7 +12,7 @@ import tercet
 
 from tests.support.e2e.background_writer import BackgroundWriter
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
-from tests.support.e2e.stored_data import use_peers
+from tests.support.e2e.samples import use_peers
 
 VALUE = b"a value that no request reads"
 

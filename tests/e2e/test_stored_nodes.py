@@ -28,8 +28,8 @@ SIDE_FILES = {"format", "identity", "peers", "voter", "vote-promise", "start-cou
 
 
 def has_alarm(stored: Path) -> bool:
-    """Return whether a survivor has kept its alarm. Nodes of later builds end one that has no cause."""
-    return "b087b62d" in stored.name
+    """Return whether a survivor has kept its alarm. One had ended it before its samples were saved."""
+    return "ae1c9f39" not in stored.name
 
 
 def side_file(member: Member, name: str) -> Any:

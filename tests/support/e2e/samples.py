@@ -16,7 +16,7 @@ from tercet.core.etcd.snapshot import Import
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 
-from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Member, environment
+from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, Member, environment
 from tests.support.paths import TESTS
 
 DIRECTORY = TESTS / "e2e" / "stored_data"
@@ -42,6 +42,16 @@ def archive_of(directory: Path) -> bytes:
     with tarfile.open(fileobj=output, mode="w") as archive:
         archive.add(directory, ".", filter=without_owner)
     return output.getvalue()
+
+
+def use_peers(cluster: Cluster, *flags: str) -> None:
+    """Replace the flags of all members with ``--peers`` and ``flags``."""
+    peers = ",".join(f"{member.name}={HOST}:{member.peer_port}" for member in cluster.members)
+    for member in cluster.members:
+        member.arguments = [
+            "--name", member.name, "--data-dir", str(member.data_dir), "--peers", peers,
+            "--listen-client-urls", f"http://{member.endpoint}", *flags,
+        ]  # fmt: skip
 
 
 class Samples:

@@ -1,9 +1,9 @@
 """Save sample data with the build of a commit: ``python -m tests.support.e2e.stored_data COMMIT``.
 
 This adds a backup to ``tests/e2e/stored_data``. If the commit has the current data format, it also adds a
-data directory, an export, a history, and the samples of ``stored_controls`` and ``stored_nodes``. Each name
-has the format version and the commit, and no file is ever replaced. A second argument is the interpreter
-in which that commit is already installed, with the extra ``testing``.
+data directory, an export, a history, and the samples of ``stored_controls``, ``stored_nodes`` and
+``stored_raise``. Each name has the format version and the commit, and no file is ever replaced. A second
+argument is the interpreter in which that commit is already installed, with the extra ``testing``.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import cbor2
 import tercet
 from tercet.core.data_format import DATA_FORMAT
 
-from . import shop, stored_controls, stored_nodes
+from . import shop, stored_controls, stored_nodes, stored_raise
 from .builds import install_build
-from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster
-from .samples import Samples, data_format_of
+from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
+from .samples import Samples, data_format_of, use_peers
 from .shop import CENTURY_SECONDS, Shop, Sold
 
 MACHINE_FLAGS = ("--machine", f"{shop.__file__}:Shop")
@@ -56,16 +56,6 @@ result, record = run_plan(plan)
 assert result.verdict == "valid", result.reason
 sys.stdout.buffer.write(encode(record.history))
 """
-
-
-def use_peers(cluster: Cluster, *flags: str) -> None:
-    """Replace the flags of all members with ``--peers`` and ``flags``."""
-    peers = ",".join(f"{member.name}={HOST}:{member.peer_port}" for member in cluster.members)
-    for member in cluster.members:
-        member.arguments = [
-            "--name", member.name, "--data-dir", str(member.data_dir), "--peers", peers,
-            "--listen-client-urls", f"http://{member.endpoint}", *flags,
-        ]  # fmt: skip
 
 
 def _fill(cluster: Cluster) -> None:
@@ -115,6 +105,7 @@ def save(commit: str, python: Path, directory: Path) -> None:
     if _save_shop(samples, directory / "shop"):
         stored_controls.save(samples, directory / "controls")
         stored_nodes.save(samples, directory / "nodes")
+        stored_raise.save(samples, directory / "raised")
         _save_history(samples)
     samples.store()
 
