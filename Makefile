@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
 BIN := $(VENV)/bin
 TOOLS := .tools
-# Number of parallel test processes. Four keep two cores busy, because many tests wait for servers.
+# Number of parallel test processes. Four keep two cores busy if many tests wait for servers.
 WORKERS ?= 4
 # Seconds after which a test fails, including the setup of its fixtures.
 TEST_TIMEOUT ?= 600
@@ -26,12 +26,12 @@ LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2
 	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
 # Only these costly tests notice an AnyIO that is too old.
 LOWEST_COSTLY_TESTS := tests/net/client/test_spread_on_asyncio.py
-# The newest release, on which `make test-packages` checks what differs between releases, such as asyncio's cancellation.
+# The newest release, on which `make nightly` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
 # The parts of `make nightly`. The GitHub workflow gives each one a job, because a job may take at most six hours.
-NIGHTLY_PARTS ?= tool-test-nightly tool-test-unpinned new-seeds tool-zoo tool-test-blocks tool-simulate-packages \
-	tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
+NIGHTLY_PARTS ?= tool-test-nightly tool-test-unpinned tool-test-newest-python new-seeds tool-zoo tool-test-blocks \
+	tool-simulate-packages tool-simulate-servers tool-simulate-applications tool-test-windows tool-statefulset tool-upstream tool-soak
 
 .PHONY: help install cluster fast check unit test test-extended test-packages test-lowest lint-scripts coverage nightly docs dist clean
 
@@ -41,13 +41,13 @@ help:
 	@echo "make fast           lint, and test the core, the Raft loop and storage: Python only, about a minute"
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
-	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
+	@echo "make test           lint, type-check and run the basic tests; installs Debian's etcd and etcdctl"
 	@echo "make test-extended  costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
-	@echo "make test-packages  published packages in the simulator, and the newest Python and Hypothesis"
+	@echo "make test-packages  published packages and database drivers in the simulator"
 	@echo "make test-lowest    test storage, state machines and a restart with the lowest allowed dependencies; about a minute"
 	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the four test targets"
 	@echo "make coverage       report the branches that the basic tests take, by package; select with PYTEST_ARGS"
-	@echo "make nightly        the long searches, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
+	@echo "make nightly        the long searches, the newest Python and libraries, new seeds, the zoo, published software, Wine, Kubernetes, the upstream suites and the soak; takes hours"
 	@echo "make docs           build the documentation site into build/site; PYODIDE=1 adds the lessons' what-if branches, and needs npm"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make clean          remove build products and tools; cluster data is kept"
@@ -87,8 +87,8 @@ test-extended: software
 
 # Each suite installs its own packages. None keeps two cores busy.
 test-packages: bytecode debian
-	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers tool-test-newest-python \
-		tool-test-newest-hypothesis PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
+	@$(MAKE) --no-print-directory -j 2 --output-sync tool-simulate-packages tool-simulate-drivers \
+		PACKAGE_OPTIONS='--only servers --only clusters' PYTEST_ARGS="-m 'not nightly'"
 
 test-lowest: WORKERS = 2  # these tests do not wait
 test-lowest: lowest-versions
@@ -121,6 +121,7 @@ clean:
 .PHONY: basic-tests quiet-checks new-seeds
 
 # Collecting once compiles the test modules, which every worker would otherwise do at the same time.
+basic-tests: WORKERS = 3  # few of these tests wait, and each worker collects all tests
 basic-tests: bytecode debian-basic
 	@$(BIN)/pytest --collect-only >/dev/null || true
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=basic $(PYTEST_ARGS)
@@ -128,8 +129,8 @@ basic-tests: bytecode debian-basic
 # These run during the tests, so they print their output only if they fail.
 quiet-checks: $(VENV)/.dev-installed
 	@mkdir -p build
-	@MAKEFLAGS= $(MAKE) --no-print-directory VENV=$(VENV) check docs >build/checks.log 2>&1 || \
-		{ cat build/checks.log; echo "lint, types or docs failed: see build/checks.log"; exit 1; }
+	@MAKEFLAGS= $(MAKE) --no-print-directory VENV=$(VENV) check >build/checks.log 2>&1 || \
+		{ cat build/checks.log; echo "lint or types failed: see build/checks.log"; exit 1; }
 
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed

@@ -45,7 +45,9 @@ hypothesis.settings.load_profile("tercet")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=[tier.value for tier in Tier], help="run only the tests of one tier")
-    parser.addoption("--store-durations", action="store_true", help="update tests/durations.json")
+    parser.addoption(
+        "--store-durations", action="store_true", help="replace the measured tiers in tests/durations.json"
+    )
     parser.addoption("--store-seeds", action="store_true", help="update tests/seeds.json")
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run the tests in a random order")
 

@@ -61,6 +61,7 @@ jobs:
         part:
           - tool-test-nightly
           - tool-test-unpinned
+          - tool-test-newest-python
           - new-seeds
           - tool-zoo
           - tool-test-blocks

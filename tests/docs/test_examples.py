@@ -16,7 +16,6 @@ from tests.support.docs.console_blocks import run_console_block
 from tests.support.docs.shell import run_page
 from tests.support.e2e.processes import Cluster
 from tests.support.paths import ROOT
-from tests.support.plugins.tiers import nightly
 from tests.support.user_pytest import run_pytest
 
 pytestmark = pytest.mark.costly
@@ -86,7 +85,8 @@ settings.load_profile("search")
 """
 
 
-@pytest.mark.parametrize("faults", ["slow-sender", nightly("all")])
+@pytest.mark.nightly
+@pytest.mark.parametrize("faults", ["slow-sender", "all"])
 def test_default_search_finds_a_probe_that_writes_without_held(faults: str, tmp_path: Path) -> None:
     def copy(name: str, old: str, new: str) -> None:
         source = (EXAMPLES / name).read_text()

@@ -129,7 +129,7 @@ def banner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
     assert (MAKE_CLUSTER, MAKE_TEST) == ("make cluster", "make test")
-    assert {"make test", "make test-extended"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
+    assert {"step make test", "step make test-extended"} <= set((ROOT / ".ci/run").read_text().splitlines())
 
 
 def test_figures_match_the_rows_of_the_manual() -> None:

@@ -24,10 +24,10 @@ import pytest
 from tercet.__main__ import COMMANDS
 
 from tests.support.paths import ROOT
+from tests.support.project.sources import PACKAGES, python_files
 from tests.tools.__main__ import tools
 from tests.tools.generate.tables import RULE_PAGES, updated, updated_rules
 
-PACKAGES = ("core", "jepsen_like", "net", "reports", "sim")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 COURSE = [path for path in DOCS if path.match("docs/course/*") or path.match("docs/lab.md")]
 COURSE += [ROOT / "docs" / "teaching.md", ROOT / "docs" / "reference" / "lessons.md"]
@@ -134,16 +134,9 @@ def all_names() -> frozenset[str]:
 
 
 @cache
-def all_strings() -> frozenset[str]:
-    """Return all string literals in the code."""
-    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
-    trees = (ast.parse(path.read_text()) for path in paths if not path.name.endswith("_pb2.py"))
-    return frozenset(
-        node.value
-        for tree in trees
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Constant) and isinstance(node.value, str)
-    )
+def all_code() -> str:
+    """Return the text of all modules."""
+    return "\n".join(path.read_text() for package in PACKAGES for path in python_files(package))
 
 
 @cache
@@ -230,7 +223,7 @@ def exists(word: str) -> bool:
 def is_ours(word: str) -> bool:
     """Check a code span in the "Ours" column, where every span must refer to something that exists."""
     if re.fullmatch(r'"[^"]+"', word):
-        return word[1:-1] in all_strings()
+        return word in all_code()
     if re.fullmatch(r"[A-Za-z_]\w*", word):
         return word in all_names()
     is_reference = any(pattern.fullmatch(word) for pattern in (PATH, FILE, DOTTED, MEMBER))

@@ -56,7 +56,8 @@ RESULTS = "[...document.querySelectorAll('.md-search-result__item')].map(item =>
 def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     directory = tmp_path_factory.mktemp("site")
     mkdocs = Path(sys.executable).with_name("mkdocs")
-    subprocess.run([mkdocs, "build", "--quiet", "--site-dir", directory / "site"], cwd=ROOT, check=True)
+    # This is also CI's check of `make docs`. With `--quiet`, a broken link would not fail the build.
+    subprocess.run([mkdocs, "build", "--site-dir", directory / "site"], cwd=ROOT, check=True)
     handler = partial(SimpleHTTPRequestHandler, directory=directory / "site")
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, Browser(directory / "profile") as browser:
         threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -45,6 +45,7 @@ def test_chinese_guide_has_the_same_commands() -> None:
     assert commands_of("zh/teaching.md", "记录一次真实的故障") == RECORDING
 
 
+@pytest.mark.costly
 def test_recording_shows_a_member_that_starts_crashes_and_returns(files: list[Path]) -> None:
     assert [file.name for file in files] == ["n1.trace", "n2.trace", "n3.trace"]
     view = view_of(merged(files))

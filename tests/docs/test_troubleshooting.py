@@ -7,6 +7,7 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
 import yaml
 
 from tests.support.paths import DOCS, ROOT
@@ -52,6 +53,7 @@ def quoted_messages() -> list[str]:
     return re.findall(r"`(.*?)`", " ".join(first_cells))
 
 
+@pytest.mark.costly
 def test_each_quoted_message_is_in_the_code() -> None:
     quotes = quoted_messages()
     assert len(quotes) > 100
@@ -75,6 +77,7 @@ def test_page_names_exactly_the_alerts_of_the_rules() -> None:
     assert set(re.findall(r"\*(Tercet\w+)\*", PAGE)) == {rule["alert"] for rule in rules}
 
 
+@pytest.mark.costly
 def test_each_runbook_that_an_alert_or_a_message_names_is_a_heading() -> None:
     pages = "\n".join(path.read_text() for path in DOCS.glob("*.md"))
     headings = re.findall(r"^#+ (.+)$", pages, re.MULTILINE)

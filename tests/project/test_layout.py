@@ -97,6 +97,7 @@ def test_root_directories_are_not_importable_as_top_level_packages(tmp_path: Pat
     assert "ModuleNotFoundError" in done.stderr
 
 
+@pytest.mark.costly
 def test_every_module_has_a_docstring() -> None:
     paths = [path for package in PACKAGES for path in python_files(package)]
     assert [path for path in paths if ast.get_docstring(ast.parse(path.read_text())) is None] == []
@@ -197,6 +198,7 @@ def _classifies_modules(source: str) -> bool:
     return False
 
 
+@pytest.mark.costly
 def test_one_module_tells_whose_code_a_frame_runs() -> None:
     """Separate lists drift apart. Call a function of ``sim.engine.origins``, or add one there."""
     packages = (

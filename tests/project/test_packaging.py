@@ -355,6 +355,7 @@ def test_server_and_client_load_without_the_testing_extra(arguments: tuple[str, 
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.costly
 def test_help_works_without_the_testing_extra_and_simulate_names_it() -> None:
     done = run_without_testing_extra(code="help(tercet); tercet.simulate")
     assert "class Client" in done.stdout, done.stderr

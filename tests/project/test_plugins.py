@@ -48,15 +48,19 @@ def test_outdated_seed_falls_back_to_a_scan_and_is_replaced(tests: Path) -> None
 
 
 @pytest.mark.costly
-def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) -> None:
+def test_longest_file_starts_first_and_files_that_left_the_tier_are_forgotten(tests: Path) -> None:
     for name in "ab":
         (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
-    (tests / "durations.json").write_text('{"basic": {"tests/test_b.py": 99, "tests/test_removed.py": 20}}')
-    output = run(tests, "-v", "-n1", "--dist=loadgroup", "--no-loadscope-reorder", "--store-durations")
+    (tests / "test_moved.py").write_text("import pytest\n@pytest.mark.costly\ndef test_it(): pass\n")
+    basic = {"tests/test_b.py": 99, "tests/test_removed.py": 20, "tests/test_moved.py": 20}
+    (tests / "durations.json").write_text(json.dumps({"basic": basic, "nightly": {"tests/test_a.py": 5}}))
+    order = ("-n1", "--dist=loadgroup", "--no-loadscope-reorder")
+    output = run(tests, "-v", *order, "--tier=basic", "--store-durations")
     assert output.index("PASSED tests/test_b.py") < output.index("PASSED tests/test_a.py")
     stored = json.loads((tests / "durations.json").read_text())
     assert list(stored["basic"]) == ["tests/test_a.py", "tests/test_b.py"]
     assert stored["basic"]["tests/test_b.py"] < 99
+    assert stored["nightly"] == {"tests/test_a.py": 5}
 
 
 MARKED_TESTS = """

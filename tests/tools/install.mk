@@ -23,8 +23,6 @@ KUBERNETES := 1.34.3
 BIOME := 2.6.12
 # The linter of the GitHub workflow.
 ACTIONLINT := 1.7.12
-# The newest release that pyproject.toml allows. constraints.txt can lag behind, because seeded tests depend on its draws.
-NEWEST_HYPOTHESIS := 6.179.0
 # The installer that can select the lowest allowed versions, and the environment that gets them.
 UV := 0.14.0
 LOWEST_VENV := build/lowest
@@ -73,7 +71,7 @@ lowest-versions:
 # Install the software that the tests of the other tiers need.
 software:
 	@$(MAKE) --no-print-directory -j 3 bytecode debian etcd-tools
-	@$(MAKE) --no-print-directory -j 3 tools $(VENV)/python$(NEWEST_PYTHON)/.installed
+	@$(MAKE) --no-print-directory -j 3 tools
 
 debian-basic:
 	@$(call apt-install,$(BASIC_PROGRAMS),$(BASIC_PACKAGES))
@@ -104,7 +102,7 @@ endef
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
 	$(TOOLS)/node-etcd/.installed $(TOOLS)/etcd3gw/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
-	$(VENV)/applications/.installed $(VENV)/pgqueuer/.installed $(VENV)/peers/.installed etcd-tools
+	$(VENV)/applications/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 
@@ -197,12 +195,6 @@ $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VE
 		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile -c constraints.txt \
 			-e '.[testing]' anyio pytest-timeout pytest-trio pytest-xdist && touch $@; \
 	fi
-
-$(VENV)/hypothesis/.installed: pyproject.toml | $(VENV)/.dev-installed
-	rm -rf $(@D)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --target $(@D)/site-packages \
-		hypothesis==$(NEWEST_HYPOTHESIS)
-	@touch $@
 
 # `mutate` imports only mutmut's operators, which are not a documented interface.
 $(VENV)/mutmut/.installed: tests/tools/install.mk | $(VENV)/.dev-installed

@@ -30,10 +30,6 @@ _NEW_PYTHON_TESTS: Final = (
     " tests/net/statemachine/values/test_hints.py"
     " tests/sim/host_os/test_finalizers.py::test_objects_that_outlive_the_run_change_no_real_file"
 )
-_HYPOTHESIS_TESTS: Final = (
-    "tests/sim/search/test_simulate.py tests/jepsen_like/testing/test_strategies.py"
-    " -k 'not costly or leaves_the_settings_alone or hypothesis_functions'"
-)
 _PACKAGE_TESTS: Final = ("servers", "clusters", "storage", "survey", "files", "locks")
 _APPLICATION_TESTS: Final = ("web_applications", "task_queues", "django_bugs")
 _INSTALLERS: Final = {"all": "software", "debian": "debian", "etcd": "etcd-tools"}
@@ -73,7 +69,7 @@ def _pytest_command(group: click.Group) -> Callable[[Callable[..., None]], click
 @_pytest_command(suites)
 def test_nightly(arguments: Arguments) -> None:
     """The long searches, which CI does not run."""
-    make("software")
+    make("software", f"{VENV}/pgqueuer/.installed", f"{VENV}/peers/.installed")
     # A default search with members can take 5 CPU minutes, and a worker may get only half a core.
     timeout = os.environ.get("TEST_TIMEOUT", "1800")
     run_pytest(f"{_PARALLEL} --tier=nightly --timeout={timeout}", arguments)
@@ -127,12 +123,6 @@ def test_newest_python(arguments: Arguments) -> None:
     if _install_or_skip(venv, "micromamba"):
         run_pytest(f"-n 2 --tier=basic {_BLOCKS}", arguments, venv)
         run_pytest(f"{_NEW_PYTHON_TESTS} -k 'new_python or not differential'", arguments, venv)
-
-
-@_pytest_command(suites)
-def test_newest_hypothesis(arguments: Arguments) -> None:
-    """Uses of Hypothesis's internals on its newest release."""
-    run_pytest(_HYPOTHESIS_TESTS, arguments, PYTHONPATH=_install_packages("hypothesis"))
 
 
 @_pytest_command(suites)

@@ -18,6 +18,7 @@ from tests.support.plugins.software import missing_program
 ROBUSTNESS = "TestRobustnessRegression/Issue1"
 
 
+@pytest.mark.nightly
 @pytest.mark.xdist_group("upstream")  # they share the compiled suite
 @pytest.mark.needs("etcdctl", "curl", Path("/usr/lib/go/bin/go"))
 @pytest.mark.parametrize(("ctl", "test"), [("etcd", "TestV2CurlIssue5182"), ("tercet", "TestCtlV2BackupV3")])

@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 import pytest
 
-from .tiers import Tier, tier_of
+from .tiers import tier_of
 from tests.support.paths import TESTS
 
 FILE = TESTS / "durations.json"
@@ -58,12 +58,9 @@ class Durations:
     def pytest_sessionfinish(self) -> None:
         if self._is_worker or not self._config.getoption("--store-durations"):
             return
-        table: Table = {}
-        for tier in Tier:
-            seconds_by_file = self._stored.get(tier, {}) | self._measured[tier]
-            table[tier] = {
-                file: round(seconds, 1)
-                for file, seconds in seconds_by_file.items()
-                if (self._config.rootpath / file).exists()
-            }
+        # A measured tier is replaced whole, so that it keeps no file whose tests have left it.
+        table = self._stored | {
+            tier: {file: round(seconds, 1) for file, seconds in seconds_by_file.items()}
+            for tier, seconds_by_file in self._measured.items()
+        }
         FILE.write_text(json.dumps(table, indent=0, sort_keys=True) + "\n")

@@ -38,5 +38,5 @@ def seeds(arguments: Arguments) -> None:
 
 @click.command()
 def durations() -> None:
-    """Run CI, and store the seconds of each test file."""
-    run(".ci/run", PYTEST_ARGS="--store-durations")
+    """Run CI's two tiers, and store the seconds of each test file."""
+    run("make", "test", "test-extended", PYTEST_ARGS="--store-durations")

@@ -23,7 +23,7 @@ if os.name:
 """
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_report_has_the_branches_of_a_subprocess_and_of_unused_modules(tmp_path: Path) -> None:
     for package in ("core/raft", "net", "sim", "jepsen_like", "reports", "src/tercet"):
         (tmp_path / package).mkdir(parents=True)

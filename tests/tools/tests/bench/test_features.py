@@ -14,7 +14,7 @@ from tests.tools.bench.features.stopwatch import Sample
 COMPARED = ("List 1,000 keys", "Get 100 bytes", "Put 2 keys in a `txn`", "Hold 2 locks in turn")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcd37", PACKAGES)
 def test_every_feature_has_a_row_and_each_interface_has_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(PACKAGES), prepend=os.pathsep)

@@ -11,6 +11,7 @@ from tests.tools.bench import kubernetes
 from tests.tools.bench.commands import bench
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("etcd37", "h2load")
 def test_default_loads_run_on_both_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

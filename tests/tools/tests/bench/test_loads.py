@@ -13,6 +13,7 @@ def figures(p99: float, failures: int = 0) -> Result:
     return {"median ms": 1, "p99 ms": p99, "requests": 1, "failures": failures}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("load", load_programs.LOADS)
 def test_load_runs_without_failures(load: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load_programs, "_SAMPLES", 4)

@@ -31,7 +31,7 @@ def test_tercet_runs_every_load() -> None:
         check_loads(deployment)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("psql", PACKAGES)
 def test_postgresql_runs_every_load_and_a_wrong_result_fails(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

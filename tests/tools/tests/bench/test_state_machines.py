@@ -10,7 +10,7 @@ from tests.tools.bench.state_machines import _PROGRAMS, _measure_embedded
 from tests.tools.bench.targets import TargetFailed
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_in_member_benchmark_has_throughput_with_three_members(tmp_path: Path) -> None:
     program = _PROGRAMS["db.call, embedded member"]
     assert _measure_embedded(program, ("8", "3", str(tmp_path)), 3.0).throughput > 0

@@ -20,7 +20,7 @@ from tests.tools.zoo.commands import zoo
 from tests.tools.zoo.simulator_search import SEARCH_HINTS, hinted_plans, search_simulator
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_campaign_can_be_closed_early() -> None:
     outcomes = run_campaign(
         (seeded_plan(seed=seed, pause_ms=1000, seconds=1.0, clients=1) for seed in range(1000)), jobs=1
@@ -39,7 +39,7 @@ def test_harness_error_becomes_an_invalid_result() -> None:
     assert "unknown workload" in outcome.violations[0].detail
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path) -> None:
     deadly = tmp_path / "deadly.py"
     deadly.write_text("import os\nos._exit(7)\n")
@@ -61,7 +61,7 @@ def test_search_reports_when_it_finds_nothing() -> None:
     assert result.seeds_tried == 1
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_hint_leads_to_the_writes_of_a_deposed_leader_within_few_seeds(scan: Scan) -> None:
     """With all kinds of fault, the search needed 21 seeds, and timed out on a slow host."""
     plans = list(hinted_plans("predecessor-without-term", first_seed=1, seeds=12, seconds=None))
