@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.net.common.user_files import COMPRESSION_SUFFIXES, read_content
-from tercet.sim.common.output_files import HISTORY_PAGE, OutputFile
+from tercet.sim.common.output_files import HISTORY_PAGE, InputPath, OutputFile
 
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
 from .checkers.evidence import count_outcomes, format_outcomes, missing_evidence
@@ -101,7 +101,7 @@ def _parse_model(_context: click.Context, _option: click.Parameter, text: str | 
 
 
 @click.command("check")
-@click.argument("histories", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="HISTORY...")
+@click.argument("histories", nargs=-1, required=True, type=InputPath(), metavar="HISTORY...")
 @click.option(
     "--model",
     metavar="MODEL",
@@ -144,7 +144,7 @@ def check(
 ) -> None:
     """Check recorded histories: Tercet's, Jepsen's, Maelstrom's, Porcupine's, and etcd's robustness reports.
 
-    A directory is searched recursively. Files may be compressed with gzip, bzip2 or xz.
+    A directory is searched recursively. Files may be compressed with gzip, bzip2 or xz. - is standard input.
 
     Exit code 0: all are valid. 1: at least one is invalid. 2: none is invalid, but at least one is unknown
     because it was not understood, has no operation that could have been wrong, or exceeded a limit.

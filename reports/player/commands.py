@@ -16,7 +16,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
 from tercet.net.common.user_files import UnusableFile, read_content
-from tercet.sim.common.output_files import CBOR_TRACE, EXPORT, OutputFile
+from tercet.sim.common.output_files import CBOR_TRACE, EXPORT, InputPath, OutputFile, is_stream
 
 from ..i18n import render_phrase
 from ..trace.cbor import load_trace, pack_trace
@@ -28,7 +28,7 @@ from .page import play_of
 from .server import PlayerServer, serve
 
 _EXIT_CODES = {"valid": 0, "invalid": 1, "unknown": 2}
-_files = click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="FILE...")
+_files = click.argument("files", nargs=-1, required=True, type=InputPath(), metavar="FILE...")
 
 
 @click.group("trace")
@@ -179,6 +179,8 @@ def export(
     files: tuple[Path, ...], output: Path | None, title: str, form: str, at: int | None, core: str
 ) -> None:
     """Export a trace as a self-contained HTML player, a static SVG diagram, or CBOR records."""
+    if output is None and is_stream(files[0]):
+        raise click.UsageError(f"{files[0]} is a pipe, so name the output with --output")
     merged = _read(files)
     target = output or files[0].with_suffix(f".{form}")
     kind = CBOR_TRACE if form == "cbor" else EXPORT

@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 import click
 
+from tercet.sim.common.output_files import is_stream
+
 from .page import LocalizedText, Play, RuleIndex, render_page
 from .pyodide_bundle import PyodideMissing, core_script, fetch_pyodide
 
@@ -44,6 +46,8 @@ def export_page(
     Raises:
         OSError: A file cannot be written.
     """
+    if core == "beside" and is_stream(target):
+        core = "inside"
     script = "" if core == "none" else _load_core_script()
     core_file = target.with_suffix(".core.js") if script and core == "beside" else None
     page = render_page(

@@ -1,4 +1,7 @@
-"""Check before a long run starts that its output files will be writable, and will replace nothing else."""
+"""The files in a command's arguments. ``-`` stands for standard input or standard output.
+
+Before a long run starts, check that its output files will be writable, and will replace nothing else.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,12 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from tercet.net.real.part_file import is_pipe_or_device
+from tercet.net.real.pipes import DASH, messages_apart_from
+
 _START_BYTES: Final = 2**20  # enough to get past the style sheet of a page
+_STANDARD_INPUT: Final = Path("/dev/stdin")
+_STANDARD_OUTPUT: Final = Path("/dev/stdout")
 
 
 class OutputKind(NamedTuple):
@@ -52,10 +60,26 @@ EXPORT: Final = OutputKind(
 )
 
 
+def is_stream(path: Path) -> bool:
+    """Return whether no other file can be named after ``path``, because it is a pipe or a standard stream."""
+    return is_pipe_or_device(str(path)) or path in (_STANDARD_INPUT, _STANDARD_OUTPUT)
+
+
+class InputPath(click.Path):
+    """Click parameter type for a file or a directory to read."""
+
+    def __init__(self) -> None:
+        super().__init__(path_type=Path)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        return Path(os.fsdecode(super().convert(_STANDARD_INPUT if value == DASH else value, param, ctx)))
+
+
 class OutputFile(click.Path):
     """Click parameter type for an output file. An existing file must be empty or of the same kind.
 
     Without a kind, the command must call ``require_replaceable`` when it has chosen the file and its kind.
+    If the file is standard output, the command's messages go to standard error.
     """
 
     def __init__(self, kind: OutputKind | None = None) -> None:
@@ -64,7 +88,9 @@ class OutputFile(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Return the path, or fail if the file cannot be created or must not be replaced."""
-        path = Path(os.fsdecode(super().convert(value, param, ctx)))
+        path = Path(os.fsdecode(super().convert(_STANDARD_OUTPUT if value == DASH else value, param, ctx)))
+        if ctx is not None:
+            ctx.with_resource(messages_apart_from(str(path.absolute())))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
             missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)

@@ -6,6 +6,7 @@ import gzip
 import io
 import os
 import sys
+import threading
 from codecs import BOM_UTF8
 from pathlib import Path
 
@@ -85,7 +86,8 @@ def test_snapshot_in_another_form_is_named(command: str, capfd: pytest.CaptureFi
     Path("empty").touch()
     Path("packed").write_bytes(gzip.compress(bytes(4096)))
     os.mkfifo("fifo")
-    for name, cause in (("empty", "is empty"), ("packed", "compressed with gzip"), ("fifo", "is a pipe")):
+    threading.Thread(target=Path("fifo").write_bytes, args=[Path("packed").read_bytes()], daemon=True).start()
+    for name, cause in (("empty", "is empty"), ("packed", "compressed with gzip"), ("fifo", "with gzip")):
         assert run_program(ETCDUTL, [*command.split(), name], {}) == 1
         error = capfd.readouterr().err
         assert error.startswith(f"Error: {name}") and cause in error

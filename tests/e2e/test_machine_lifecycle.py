@@ -37,11 +37,11 @@ def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Pat
     with Cluster(tmp_path, flags=["--machine", f"{tmp_path}/app.py:Votes"]) as cluster:
         member = cluster.members[0]
 
-        def ctl(line: str, status: int = 0) -> str:
+        def ctl(line: str, status: int = 0, stdin: str = "") -> str:
             program = str(Path(sys.executable).with_name("tercetctl"))
             done = subprocess.run(
                 [program, *CTL_TIMEOUT_FLAGS, "--endpoints", member.endpoint, "machine", *line.split()],
-                input="", capture_output=True, text=True, timeout=TIMEOUT, env=environment(), cwd=tmp_path,
+                input=stdin, capture_output=True, text=True, timeout=TIMEOUT, env=environment(), cwd=tmp_path,
             )  # fmt: skip
             assert done.returncode == status, done.stderr
             return done.stdout + done.stderr
@@ -74,7 +74,6 @@ def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Pat
         assert "Its class is still deployed" in ctl("delete ballots --yes")
         assert call("ballots.count") == 0
 
-        assert "save the pipe's data in a file" in ctl("import /dev/stdin ballots", 3)
         from_windows = b"".join(lines).decode().replace("\n", "\r\n")
         (tmp_path / "wide.jsonl").write_bytes(from_windows.encode("utf-16"))
         assert "cannot import wide.jsonl: the file is in UTF-16" in ctl("import wide.jsonl ballots", 3)
@@ -82,3 +81,7 @@ def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Pat
         assert ctl("import votes.gz ballots") == "Imported ballots from votes.gz (rows: 2501)\n"
         ctl("export ballots again.jsonl")
         assert (tmp_path / "again.jsonl").read_bytes().splitlines(keepends=True)[1:-1] == lines[1:-1]
+        piped, _, message = ctl("export ballots -").partition("Exported ballots to -")
+        assert message
+        assert "Imported ballots from -" in ctl("import - ballots --replace", stdin=piped)
+        assert call("ballots.count") == 4000

@@ -28,6 +28,7 @@ NOT_DRIVERS = {
     "net/real/log_file.py",
     "net/real/own_user.py",
     "net/real/part_file.py",
+    "net/real/pipes.py",
     "net/real/poller.py",
     "net/real/spans.py",
     "net/common/descriptors.py",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import click
@@ -13,6 +14,7 @@ from tercet.jepsen_like.campaign.store import save_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.explore_command import explore
 from tercet.jepsen_like.history.cbor_seq import write_sequence
+from tercet.net.real.launch import TERCET
 from tercet.reports.lab.commands import lab
 from tercet.reports.lessons.commands import lesson
 from tercet.reports.player.commands import trace
@@ -61,6 +63,20 @@ def test_export_replaces_an_empty_file_and_its_earlier_output(form: str) -> None
     for title in ("first title", "second title"):
         CliRunner().invoke(trace, ["export", "run.trace", "--format", form, "--title", title, "-o", "output"])
         assert title in Path("output").read_text()
+
+
+@pytest.mark.costly
+def test_dash_reads_standard_input_and_writes_only_the_export_to_standard_output(trace_bytes: bytes) -> None:
+    before = contents()
+    command = [*TERCET, "trace", "export", "-", "--svg", "--output", "-"]
+    page = subprocess.run(command, input=trace_bytes, capture_output=True, check=True).stdout
+    assert page.startswith(b"<svg ") and page.rstrip().endswith(b"</svg>")
+    assert contents() == before
+
+
+def test_export_of_standard_input_needs_the_name_of_its_output() -> None:
+    result = CliRunner().invoke(trace, ["export", "-"])
+    assert result.exit_code == 2 and "--output" in result.stderr
 
 
 def test_cbor_export_replaces_its_earlier_output() -> None:

@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final
 
 from tercet.core.data_paths import PLACEHOLDER, DataPaths
 from tercet.net.common.user_files import START_BYTES, unreadable_form
+from tercet.net.real.pipes import as_regular_file
 
 from .errors import ERROR, Failure
 
@@ -24,7 +24,7 @@ _LMDB_HEADER_BYTES: Final = 16
 
 @contextmanager
 def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None = None) -> Iterator[str]:
-    """Yield the path of a snapshot file: ``path`` itself, or a temporary export if it is a backend.
+    """Yield the path of a snapshot file: ``path`` itself, or a temporary file for a pipe or a backend.
 
     Args:
         allow_damaged: Accept rows with bad checksums, and report the affected keys.
@@ -32,10 +32,18 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
 
     Raises:
         Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member, or
-            is empty, compressed or a pipe.
+            is empty or compressed.
+        PartFileError: A pipe cannot be copied.
         UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
-    _reject_unreadable_form(path)
+    with as_regular_file(path, directory) as file:
+        _reject_unreadable_form(file, name=path)
+        with _exported_if_backend(file, allow_damaged, directory) as snapshot:
+            yield snapshot
+
+
+@contextmanager
+def _exported_if_backend(path: str, allow_damaged: bool, directory: str | None) -> Iterator[str]:
     _reject_etcd_path(path)
     if os.path.isdir(path):
         from .data_dir import check_data_format  # lazy: it imports Trio
@@ -52,18 +60,16 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
         yield export
 
 
-def _reject_unreadable_form(path: str) -> None:
+def _reject_unreadable_form(path: str, name: str) -> None:
     """Raise ``Failure`` for a file that would otherwise be reported as a truncated or damaged snapshot."""
     try:
-        if Path(path).is_fifo():
-            raise Failure(ERROR, f"{path} is a pipe: save the snapshot in a file first")
         with open(path, "rb") as file:
             start = file.read(START_BYTES)
     except OSError:
         return  # it is a data directory, or the command reports the error in etcd's words
     problem = unreadable_form(start) if start else "the file is empty"
     if problem:
-        raise Failure(ERROR, f"{path}: {problem}")
+        raise Failure(ERROR, f"{name}: {problem}")
 
 
 def _reject_etcd_path(path: str) -> None:

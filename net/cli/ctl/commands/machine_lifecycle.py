@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import secrets
 import sys
 import time
@@ -16,7 +15,8 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.common.user_files import UnusableFile, open_text
-from tercet.net.real.part_file import PartFile, reason
+from tercet.net.real.part_file import PartFileError, reason
+from tercet.net.real.pipes import as_regular_file, messages_apart_from, open_output
 from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.admin.protocol import ROWS_MAX, SUPERSEDED
 
@@ -47,15 +47,16 @@ def export(context: Context) -> None:
     """Run ``machine export NAME FILE``."""
     context.require(len(context.arguments) == 2, "machine export needs NAME and FILE")
     name, path = context.arguments
-    check_format_and_settings(context)
-    with progress_bar() as show:
-        rows = _export(context.settings(), name, path, show)
-    print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
+    with messages_apart_from(path):
+        check_format_and_settings(context)
+        with progress_bar() as show:
+            rows = _export(context.settings(), name, path, show)
+        print_result(context, {"machine": name, "rows": rows}, f"Exported {name} to {path} (rows: {rows})")
 
 
 def _export(settings: Settings, name: str, path: str, show: ShowProgress) -> int:
     """Stream the state of ``name`` into a file, which appears only once complete. Return its row count."""
-    file = PartFile(path)
+    file = open_output(path)
     writer = ExportWriter(name)
     try:
         with BlockingClient(settings) as client:
@@ -163,9 +164,7 @@ def import_(context: Context) -> None:
     check_format_and_settings(context)
     advice = "Nothing was changed"
     try:
-        with open_text(path) as file, progress_bar() as show:
-            if not os.path.isfile(path):
-                raise UnusableFile("an import reads its input twice, so save the pipe's data in a file first")
+        with as_regular_file(path) as source, open_text(source) as file, progress_bar() as show:
             request = _verify(file, show)
             if len(context.arguments) == 2:
                 request.machine = context.arguments[1]
@@ -180,6 +179,8 @@ def import_(context: Context) -> None:
                 response = _send_rows(operation, ExportReader(file), show)
     except (DamagedExport, UnusableFile) as problem:
         raise Failure(INVALID_INPUT, f"cannot import {path}: {problem}. {advice}") from None
+    except PartFileError as problem:
+        raise Failure(IO, str(problem)) from None
     except OSError as problem:
         raise Failure(IO, f"read {path}: {reason(problem)}") from None
     text = f"Imported {name} from {path} (rows: {request.row_count})"

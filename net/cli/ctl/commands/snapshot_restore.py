@@ -40,7 +40,7 @@ def restore(context: Context) -> None:
         "data-dir": data_dir,
         "snap-dir": DataPaths(data_dir).snap,
     }
-    # A backend is first exported to a temporary file. Put that on the disk that must hold the data anyway.
+    # A pipe or a backend needs a temporary file. Put that on the disk that must hold the data anyway.
     parent = os.path.dirname(os.path.abspath(data_dir))
     export_directory = parent if os.path.isdir(parent) else None
     with as_snapshot(path, allow_damaged=options.skip_hash_check, directory=export_directory) as source:

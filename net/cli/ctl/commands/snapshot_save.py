@@ -18,7 +18,7 @@ from tercet.net.client.snapshot_receiver import (
 )
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.config.goflags.go_format import size_text
-from tercet.net.real.part_file import PartFile
+from tercet.net.real.pipes import messages_apart_from, open_output
 
 from ..blocking_client import BlockingClient
 from ..calls import DEADLINE, report_error
@@ -37,6 +37,11 @@ def save(context: Context) -> None:
     """Run ``snapshot save``. Only an explicit ``--command-timeout`` limits the whole command."""
     context.require(len(context.arguments) == 1, "snapshot save expects one argument <filename>")
     path = context.arguments[0]
+    with messages_apart_from(path):
+        _save_and_report(context, path)
+
+
+def _save_and_report(context: Context, path: str) -> None:
     settings = context.settings()
     if len(settings.endpoints) != 1:
         several = " ".join(settings.endpoints)
@@ -70,7 +75,7 @@ def _save(
     deadline = time.monotonic() + timeout_seconds
     request_seconds = min(max(settings.command_timeout, settings.dial_timeout, 0.0), timeout_seconds)
     endpoint = settings.endpoints[0]
-    file = PartFile(path)
+    file = open_output(path)
     try:
         log("info", "created temporary db file", path=file.part)
         started = time.monotonic()

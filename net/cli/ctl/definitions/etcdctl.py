@@ -355,7 +355,8 @@ _COPIES: Final = (
                 "prints its revision.\n\n"
                 "A learner of etcd cannot confirm that it is current, so choose a voter there. The command\n"
                 "fails on a member that a CORRUPT alarm names, unless you pass --allow-stale. An alarm for\n"
-                "member 0 names none. The file is written as <filename>.part, verified, and then renamed.",
+                "member 0 names none. The file is written as <filename>.part, verified, and then renamed.\n"
+                "Standard output (-) or a pipe gets the snapshot once it is verified, from a file in TMPDIR.",
                 flags=(bool_flag("allow-stale", "Save the member's state without a quorum", hidden=True),),
             ),
             *(command._replace(hidden=True) for command in SNAPSHOT_FILES),

@@ -180,7 +180,7 @@ MACHINE: Final = Command(
             "commands.machine_lifecycle:export",
             long=(
                 "Saves the fields, tables, timers, events and schema of a state machine as JSON Lines with\n"
-                "a checksum. Calls continue meanwhile. Requires the root role."
+                "a checksum. Calls continue meanwhile. The file - is standard output. Requires the root role."
             ),
             is_ours=True,
         ),
@@ -191,7 +191,7 @@ MACHINE: Final = Command(
             long=(
                 "Verifies a file of 'machine export' and loads it. The state machine is unavailable until\n"
                 "the import ends. Run the command again to finish an interrupted import, or abandon it with\n"
-                "'machine delete'. Requires the root role."
+                "'machine delete'. The file - is standard input. Requires the root role."
                 "\n\nThe file may be compressed with gzip, bzip2 or xz. Line ends, blank lines and a byte\n"
                 "order mark do not affect the checksum. A target that has only its initial values is\n"
                 "overwritten. An older state is upgraded as usual. The import is rejected if a deployed\n"

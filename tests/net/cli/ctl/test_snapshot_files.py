@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -144,6 +145,14 @@ def test_revision_of_a_snapshot_is_the_raised_one_before_any_write(
     assert run_program(ETCDUTL, [*command.split(), "a.db", "-w", "json"], {}) == 0
     output = json.loads(capsys.readouterr().out)
     assert output["hashRevision" if command == "hashkv" else "revision"] == raised
+
+
+def test_part_file_replaces_neither_a_pipe_nor_a_link_that_cannot_be_followed(here: Path) -> None:
+    os.mkfifo("pipe")
+    os.symlink("loop", "loop")
+    for name, cause in (("pipe", "is a pipe"), ("loop", "could not follow the link")):
+        with pytest.raises(PartFileError, match=cause):
+            PartFile(name)
 
 
 def test_part_file_does_not_replace_directory(here: Path) -> None:

@@ -1,0 +1,109 @@
+"""Pipes in place of files: a command's argument may be ``-``, a named pipe or a device.
+
+The commands that use this module verify their data, and read parts of it twice. So the data passes through a
+temporary file, and the reader of a pipe gets nothing that has failed the verification.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, redirect_stdout
+from typing import Final
+
+from .part_file import PartFile, PartFileError, StagedFile, is_pipe_or_device, reason
+
+#: The argument that stands for standard input or standard output.
+DASH: Final = "-"
+_STANDARD_INPUT: Final = 0
+_STANDARD_OUTPUT: Final = 1
+_COPY_BYTES: Final = 1 << 20
+
+
+def is_standard_output(path: str) -> bool:
+    """Return whether ``path`` is ``-``, or another name of standard output, such as ``/dev/stdout``."""
+    try:
+        return path == DASH or os.path.samestat(os.stat(path), os.fstat(_STANDARD_OUTPUT))
+    except OSError:
+        return False
+
+
+def messages_apart_from(path: str) -> AbstractContextManager[object]:
+    """Send prompts and results to standard error during the body, if ``path`` is standard output."""
+    return redirect_stdout(sys.stderr) if is_standard_output(path) else nullcontext()
+
+
+def open_output(path: str) -> StagedFile:
+    """Open the destination that a user has named. For a named pipe, wait until it has a reader.
+
+    Raises:
+        PartFileError: It cannot be opened, it is a terminal, or another process is writing that file.
+    """
+    if is_standard_output(path) or is_pipe_or_device(path):
+        return _PipeFile(path)
+    return PartFile(path)
+
+
+class _PipeFile(StagedFile):
+    """Collects the data in a temporary file without a name. Only ``finish`` writes to the pipe."""
+
+    def __init__(self, path: str) -> None:
+        import tempfile  # lazy: slow to import
+
+        self._path = path
+        with ExitStack() as files:
+            try:
+                if is_standard_output(path):
+                    self._pipe = files.enter_context(open(_STANDARD_OUTPUT, "wb", 0, closefd=False))
+                else:
+                    self._pipe = files.enter_context(open(path, "wb", 0))
+                temporary = files.enter_context(tempfile.TemporaryFile(buffering=0))
+            except OSError as problem:
+                name = problem.filename or path
+                raise PartFileError(f"could not open {name} ({reason(problem)})") from None
+            if self._pipe.isatty():
+                raise PartFileError(f"{path} is a terminal: redirect the output, or name a file")
+            self._files = files.pop_all()
+        super().__init__(temporary.fileno(), f"a temporary file in {tempfile.gettempdir()} (TMPDIR)")
+
+    def finish(self) -> None:
+        """Write all data to the pipe. Raises ``PartFileError`` if its reader has exited or a disk fails."""
+        offset = 0
+        while data := self.read(offset, _COPY_BYTES):
+            try:
+                offset += os.write(self._pipe.fileno(), data)
+            except OSError as problem:
+                raise PartFileError(f"write {self._path}: {reason(problem)}") from None
+
+    def close(self) -> None:
+        self._files.close()
+
+
+@contextmanager
+def as_regular_file(path: str, directory: str | None = None) -> Iterator[str]:
+    """Yield ``path``. If it is ``-`` or a pipe, yield the path of a temporary file with all of its data.
+
+    Args:
+        directory: Where to create that file. None: the system's default.
+
+    Raises:
+        PartFileError: The pipe cannot be read, or the temporary file cannot be written.
+    """
+    if path != DASH and not (os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode)):
+        yield path
+        return
+    import shutil  # lazy: slow to import
+    import tempfile
+
+    with ExitStack() as cleanup:
+        try:
+            folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".tercet-", dir=directory))
+            copy_path = os.path.join(folder, "input")
+            source = _STANDARD_INPUT if path == DASH else path
+            with open(source, "rb", closefd=path != DASH) as pipe, open(copy_path, "wb") as copy:
+                shutil.copyfileobj(pipe, copy)
+        except OSError as problem:
+            raise PartFileError(f"could not copy {path} to a temporary file: {reason(problem)}") from None
+        yield copy_path
