@@ -18,9 +18,11 @@ from pathlib import Path
 
 import pytest
 import yaml
+from click.testing import CliRunner
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tercet.net.cli.ctl import backup
 from tercet.net.config.access import guard_node
 from tercet.net.config.command_line import parse
 from tercet.net.config.flag_table import FLAGS
@@ -181,8 +183,26 @@ def test_snapshots_from_a_fast_clock_do_not_displace_the_new_one(tmp_path: Path)
         (tmp_path / f"99990101T0000{number:02}Z.db").write_text("old")
     with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
         assert run_backup(cluster.endpoints, tmp_path)
-    assert len(list(tmp_path.glob("2*.db"))) == 1
-    assert len(list(tmp_path.glob("9*.db"))) == 47
+    (newest,) = tmp_path.glob("*Z.db")
+    assert newest.name.startswith("2")
+    assert len(list(tmp_path.glob("9*Z.misdated.db"))) == 47
+
+
+def test_backup_leaves_the_file_of_a_running_one_alone(tmp_path: Path) -> None:
+    unfinished = tmp_path / "20200101T000000Z.db.part"
+    unfinished.touch()
+    with backup._locked(tmp_path):
+        result = CliRunner().invoke(backup.backup, [str(tmp_path)])
+    assert (result.exit_code, unfinished.exists()) == (1, True)
+    assert "another backup" in result.output
+
+
+def test_misdated_snapshots_are_deleted_first_and_never_stand_for_the_newest(tmp_path: Path) -> None:
+    past = ["20200101T000000Z.db", "20200102T000000Z.db", "20200103T000000Z.misdated.db"]
+    future = ["99990101T000000Z.misdated.db"]
+    for name in past + future:
+        (tmp_path / name).touch()
+    assert [path.name for path in backup._older_snapshots(tmp_path)] == [*future, past[0], past[2]]
 
 
 @contextmanager

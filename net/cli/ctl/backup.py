@@ -9,14 +9,15 @@ import shlex
 import shutil
 import ssl
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import click
 
-from ...common.portable import limit_own_file_size, require_unix
+from ...common.portable import limit_own_file_size, lock_if_supported, require_unix
 from ...common.python_command import python_command
 from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Parsed
@@ -30,6 +31,8 @@ from .settings import Settings
 
 _TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
 _NAME_PATTERN: Final = "????????T??????Z.db"
+#: Replaces ".db" in a name that sorts after that of a snapshot which was saved later.
+_MISDATED_SUFFIX: Final = ".misdated.db"
 _SNAPSHOTS_MAX: Final = 48
 #: A member needs this multiple of its quota, and space for its log (docs/storage.md).
 _QUOTA_FACTOR: Final = 3.5
@@ -50,10 +53,34 @@ def backup(directory: Path) -> None:
     """Save a snapshot in DIRECTORY, named after the time in UTC, and keep up to 48.
 
     The command first deletes the oldest snapshots if that makes needed room: for the new one, and for a
-    member on the same disk. It never deletes the newest. Set ETCDCTL_ENDPOINTS to the member on this host.
-    The other variables of tercetctl also apply, such as TERCET_SECRET or ETCDCTL_CACERT.
+    member on the same disk. It never deletes the newest. A snapshot with a later time than the new one gets
+    the suffix .misdated.db.
+
+    Set ETCDCTL_ENDPOINTS to the member on this host. The other variables of tercetctl also apply, such as
+    TERCET_SECRET or ETCDCTL_CACERT.
     """
     require_unix()
+    with _locked(directory):
+        _back_up(directory)
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Keep out a second command, which would delete this one's unfinished file, and use its room."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        try:
+            lock_if_supported(descriptor)
+        except BlockingIOError:
+            raise click.ClickException(
+                f"no snapshot was saved or deleted: another backup into {directory} is still running"
+            ) from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _back_up(directory: Path) -> None:
     for interrupted in directory.glob(f"{_NAME_PATTERN}.part"):
         interrupted.unlink()
     query = subprocess.run([*_TERCETCTL, "endpoint", "status", "-w", "json"], stdout=subprocess.PIPE)
@@ -85,8 +112,8 @@ def backup(directory: Path) -> None:
     # A snapshot may be larger than the database, so prefer room for twice that size.
     goals += [reserved_bytes + size + _SNAPSHOT_OVERHEAD_BYTES for size in (2 * used_bytes, used_bytes)]
     _make_room(directory, goals)
-    _save(directory, used_bytes, reserved_bytes)
-    excess_count = max(0, len(list(directory.glob(_NAME_PATTERN))) - _SNAPSHOTS_MAX)
+    _rename_misdated(newest=_save(directory, used_bytes, reserved_bytes))
+    excess_count = max(0, len(_snapshots(directory)) - _SNAPSHOTS_MAX)
     for snapshot in _older_snapshots(directory)[:excess_count]:
         snapshot.unlink()
 
@@ -129,14 +156,33 @@ def _current_name() -> str:
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
 
 
+def _snapshots(directory: Path) -> list[Path]:
+    """Return all snapshots of this command, in the order of the times in their names."""
+    misdated = directory.glob(_NAME_PATTERN.replace(".db", _MISDATED_SUFFIX))
+    return sorted([*directory.glob(_NAME_PATTERN), *misdated])
+
+
+def _rename_misdated(newest: Path) -> None:
+    """Make ``newest`` the last of the names that end in "Z.db", which scripts take for the newest."""
+    for snapshot in sorted(newest.parent.glob(_NAME_PATTERN)):
+        if snapshot.name > newest.name:
+            renamed = snapshot.rename(snapshot.with_suffix(_MISDATED_SUFFIX))
+            click.echo(f"renamed {snapshot} to {renamed.name}: the clock has gone back since then", err=True)
+
+
 def _older_snapshots(directory: Path) -> list[Path]:
     """Return the snapshots that may be deleted, in the order of deletion."""
-    snapshots = sorted(directory.glob(_NAME_PATTERN))
+    snapshots = _snapshots(directory)
     current_name = _current_name()
     past = [snapshot for snapshot in snapshots if snapshot.name <= current_name]
-    # After the clock was set back, the last one of either group may be the newest.
     future = snapshots[len(past) :]
-    return future[:-1] + past[:-1]
+    # After the clock was set back, the last one of either group may be the newest. A misdated one is not.
+    spared = [snapshot for group in (past, future) for snapshot in _without_misdated(group)[-1:]]
+    return [snapshot for snapshot in future + past if snapshot not in spared]
+
+
+def _without_misdated(snapshots: Sequence[Path]) -> list[Path]:
+    return [snapshot for snapshot in snapshots if not snapshot.name.endswith(_MISDATED_SUFFIX)]
 
 
 def _may_contain_member(directory: Path) -> bool:
@@ -181,8 +227,8 @@ def _make_room(directory: Path, goals: Sequence[int]) -> None:
         click.echo(f"deleted {snapshot}, because {needed_bytes:,} bytes must be free")
 
 
-def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> None:
-    """Save a snapshot, unless it would leave less than ``reserved_bytes`` free."""
+def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> Path:
+    """Save a snapshot and return its path, unless it would leave less than ``reserved_bytes`` free."""
     room_bytes = shutil.disk_usage(directory).free - reserved_bytes
     if room_bytes < used_bytes:
         raise click.ClickException(
@@ -193,3 +239,4 @@ def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> None:
     path = directory / _current_name()
     if subprocess.call([*_TERCETCTL, "snapshot", "save", path]):
         raise click.ClickException("no snapshot was saved")
+    return path
