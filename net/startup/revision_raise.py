@@ -9,7 +9,7 @@ import msgspec
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.incarnation import Incarnation
 from tercet.core.incarnation_rule import claim_of
-from tercet.core.revision_raise import raise_entries, target_at
+from tercet.core.revision_raise import raise_entries, scale_for
 
 from ..replica.incarnation_guard import new_incarnation_id
 from ..world import World
@@ -33,18 +33,22 @@ async def append_raise(world: World, recovered: RecoveredState, max_apply_versio
         world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
         return recovered
     now = world.clock.wall()
-    target = target_at(now)
+    scale = scale_for(now, machine.revision)
+    target = scale.revision_at(now)
     if target > machine.revision:
         world.probe.log("info", "raising the revision after a restore or a recovery", revision=target)
     else:
-        reason = f"the clock has {target} microseconds, but the data has the revision {machine.revision}"
+        reason = f"the clock has reached the revision {target}, but the data has {machine.revision}"
         world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
 
     state = recovered.state
     incarnation = recovered.claim.incarnation
     proposal = None
     if not incarnation.id:
-        proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=now)
+        # Clients follow only a later incarnation. If the previous one has started with a fast clock, its
+        # revision shows until when.
+        created_at = max(now, scale.time_of(machine.revision + 1))
+        proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=created_at)
     entries = raise_entries(state.log, state.config.node_id, proposal, target)
     await recovered.storage.append(None, entries)
     state = msgspec.structs.replace(state, log=state.log.append(entries), persisted_index=entries[-1].index)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
 from tercet.core.apply_version import INITIAL, RAISED_REVISION
@@ -14,7 +16,7 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.raft.log import Log, empty_log
 from tercet.core.raft.types import Entry, EntryKind
-from tercet.core.revision_raise import TARGET_MAX, is_raise_due, raise_entries, target_at
+from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, is_raise_due, raise_entries, scale_for
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -108,6 +110,25 @@ def test_any_prefix_of_the_entries_leads_to_one_raise_of_old_data(durable_count:
     assert machine.incarnation == Incarnation(id=7, index=2, origin=5)
     assert machine.revision == machine.store.compacted == NOW
     assert not is_raise_due(machine.incarnation, log)
+
+
+def target_at(now: float, revision: int = 1) -> int:
+    return scale_for(now, revision).revision_at(now)
+
+
+def new_year(year: int) -> float:
+    return datetime(year, 1, 1, tzinfo=UTC).timestamp()
+
+
+def test_revision_has_at_most_14_digits_until_2057_and_then_keeps_rising() -> None:
+    assert target_at(new_year(2026) + 1) == 100_000
+    assert target_at(new_year(2057)) < ROUNDED_MIN
+    assert target_at(new_year(2058)) == target_at(new_year(2058), ROUNDED_MIN) > ROUNDED_MIN
+
+
+@pytest.mark.parametrize("revision", [ROUNDED_MIN, int(new_year(2027) * 1e6)])
+def test_revision_in_microseconds_keeps_that_scale(revision: int) -> None:
+    assert target_at(new_year(2028), revision) == new_year(2028) * 1e6
 
 
 def test_wrong_clock_neither_lowers_nor_overflows_the_revision() -> None:

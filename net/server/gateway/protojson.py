@@ -3,6 +3,7 @@
 A field has its protobuf or lowerCamelCase name and may appear once. Unknown fields, unknown enum names and
 nulls are ignored. An integer is any JSON number without a fraction, quoted or not. Bytes are base64 in either
 alphabet, with or without padding. Errors have Go's text, with the line and column of the token.
+Unlike etcd, this parser rejects a revision that a client has probably rounded.
 
 ``json_codec`` checks the syntax first, so this parser only walks valid JSON.
 """
@@ -22,11 +23,15 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import Message
 
+from tercet.core.revision_raise import ROUNDED_MIN
+
 from .json_codec import DEPTH_MAX, INTEGER_BOUNDS, InputError, documents
 
 _SEPARATORS: Final = re.compile(r"[ \t\r\n,:]*")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
+#: Revisions that count microseconds stay below this until 2286. A larger number stands for "no limit".
+_ROUNDED_END: Final = 10**16
 _decode = json.JSONDecoder().raw_decode
 
 
@@ -109,6 +114,7 @@ class _Parser:
         """Read the value of a scalar field; None for an unknown enum name."""
         value = self._read_token()
         kind = _KINDS[field.type]
+        advice = ""
         # A failed conversion, like a value of the wrong JSON type, ends in the error below.
         with suppress(ValueError, ArithmeticError):
             match kind, value:
@@ -123,8 +129,12 @@ class _Parser:
                 case "enum", _:
                     return _integer("int32", self._token)
                 case _ if kind in INTEGER_BOUNDS:
-                    return _integer(kind, value if isinstance(value, str) else self._token)
-        raise self._error(f"invalid value for {kind} field {field.json_name}: {self._token}")
+                    text = value if isinstance(value, str) else self._token
+                    number = _integer(kind, text)
+                    if not _may_be_rounded_revision(field, text, number):
+                        return number
+                    advice = "; this revision may be rounded, so write all its digits"
+        raise self._error(f"invalid value for {kind} field {field.json_name}: {self._token}{advice}")
 
     def _peek(self) -> str:
         """Return the first character of the next token."""
@@ -184,6 +194,12 @@ def _integer(kind: str, text: str) -> int:
     if not low <= number <= high or number != int(number):
         raise ValueError(text)
     return int(number)
+
+
+def _may_be_rounded_revision(field: FieldDescriptor, text: str, number: int) -> bool:
+    """Return whether a revision has an exponent where a client with 14 digits writes one."""
+    is_revision = field.name == "rev" or field.name.endswith("revision")
+    return is_revision and ROUNDED_MIN <= number < _ROUNDED_END and "e" in text.lower()
 
 
 def _bytes(text: str) -> bytes:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.election_pb2 import LeaderKey
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json, to_json
 from tercet.net.server.gateway.protojson import parse_protojson
 
@@ -118,3 +120,20 @@ def test_truncated_document_gives_unexpected_eof() -> None:
     with pytest.raises(InputError, match="unexpected EOF"):
         list(documents('{"key":'))
     assert list(documents('{"a":1} {"b":2}\n')) == [(0, {"a": 1}), (8, {"b": 2})]
+
+
+@pytest.mark.parametrize(
+    ("message_class", "body", "is_accepted"),
+    [
+        (rpc.WatchCreateRequest, b'{"start_revision": 1.7994441210594e+15}', False),
+        (rpc.Compare, b'{"modRevision": "1E14"}', False),
+        (LeaderKey, b'{"rev": 1.7994441210594e+15}', False),
+        (rpc.WatchCreateRequest, b'{"start_revision": 1799444121059351}', True),
+        (rpc.WatchCreateRequest, b'{"start_revision": 9.9999999999999e+13}', True),
+        (rpc.RangeRequest, b'{"max_mod_revision": 1e18}', True),
+        (rpc.RangeRequest, b'{"limit": 1e15}', True),
+    ],
+)
+def test_revision_that_may_be_rounded_is_rejected(message_class: Any, body: bytes, is_accepted: bool) -> None:
+    with nullcontext() if is_accepted else pytest.raises(InputError, match="write all its digits"):
+        assert next(parse_protojson(message_class, body)).ListFields()

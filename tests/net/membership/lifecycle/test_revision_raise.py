@@ -12,7 +12,7 @@ import trio
 import tercet
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.command import Command
-from tercet.core.revision_raise import TARGET_MAX
+from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, TICKS
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.net.membership import starting
 from tercet.net.startup.recovery import RecoveredState
@@ -24,6 +24,7 @@ from tests.support.net.deployment import Deployment, Node, on_deployment, simula
 from tests.support.net.startup.disasters import in_unchecked_cluster, put, reboot
 from tests.support.plugins.tiers import costly_except
 
+HOUR_NS = 3600 * 10**9
 YEAR_NS = 365 * 86_400 * 10**9
 
 
@@ -84,7 +85,7 @@ async def test_node_raises_its_revision_once_and_others_join_it(site: Deployment
     await rewind(site, node, how, backup)
     await start(site, node)
     raised = site.raft_node(node).machine.store.compacted
-    assert 0 < site.world._sim.host(node.host).clock.wall_ns() // 1000 - raised < 60e6
+    assert 0 < site.world._sim.host(node.host).clock.wall_ns() / 1e9 - TICKS.time_of(raised) < 60
     assert await next_token(site, node) > raised
     async with site.connect(node) as db:
         with pytest.raises(tercet.Rejected, match="compacted"):
@@ -182,6 +183,23 @@ async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deplo
     await start(site, node)
     assert token < await next_token(site, node) < token + 100
     assert "the clock has" in site.messages(node)
+
+
+@pytest.mark.parametrize("years", costly_except([-10, 0], [0]))
+@on_deployment
+async def test_client_follows_a_restore_after_one_with_a_fast_clock(site: Deployment, years: int) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    clock.jump(years * YEAR_NS)  # before 2026, the revision counts microseconds
+    async with site.connect(node) as client:
+        await client.put("key", "first")
+        for error_ns in (HOUR_NS, 0):
+            await rewind(site, node, "restore", await site.back_up(node))
+            clock.jump(error_ns)
+            await start(site, node)
+            clock.jump(-error_ns)
+            assert await client.get("key") == "first"
+    assert (await next_token(site, node) < ROUNDED_MIN) == (years == 0)
 
 
 @pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
