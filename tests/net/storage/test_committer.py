@@ -12,13 +12,13 @@ import trio
 from google.protobuf.message import Message
 
 from tercet.core.backend_schema import Meta
-from tercet.core.errors import Corruption
+from tercet.core.errors import Corruption, Damaged
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
 from tercet.net.replica.replica import Replica
-from tercet.net.startup.recovery import is_obsolete, match_log
+from tercet.net.startup.recovery import _check_damage_is_applied, is_obsolete, match_log
 from tercet.net.storage.committer import LOADING_SECONDS, Committer, CommitterConfig
 from tercet.net.storage.wal import Recovered, Storage, StorageFailed
 from tercet.net.world import World
@@ -533,6 +533,32 @@ def test_log_that_begins_after_an_installed_snapshot_is_not_obsolete() -> None:
         is_obsolete(Recovered(HardState(), (entry(25),), False, 0), meta)
     with pytest.raises(Corruption, match="it reached entry 24"):
         is_obsolete(Recovered(HardState(), (), False, 0, next_index=25), meta)
+
+
+@pytest.mark.parametrize(
+    ("is_installed", "first", "last", "starts"),
+    [
+        (True, 5, 9, True),
+        (True, 20, 22, True),
+        (True, 21, 22, False),  # the damaged record may mark the snapshot, and these entries may be new
+        (False, 21, 22, True),
+        (False, 22, 23, False),
+        (False, 5, 20, True),
+        (False, 5, 19, False),
+    ],
+)
+def test_skipped_damage_needs_a_backend_that_covers_the_forgotten_entries(
+    is_installed: bool, first: int, last: int, starts: bool
+) -> None:
+    meta = Meta(20, TERM, 5, -1, SnapshotMeta(20, TERM, ()), 20, TERM, installed=is_installed)
+    entries = tuple(map(entry, range(first, last + 1)))
+    log = Recovered(HardState(TERM), entries, False, 0, damage=Damaged("a wrong checksum"))
+    if starts:
+        _check_damage_is_applied(log, meta)
+        assert is_obsolete(log, meta) == is_installed
+    else:
+        with pytest.raises(Damaged):
+            _check_damage_is_applied(log, meta)
 
 
 async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path: Path) -> None:
