@@ -28,7 +28,7 @@ from tests.support.core.applied_body import body_of
 from tests.support.core.recorded_workload import entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
-#: The oldest version, that of the released build, and all later ones. Entries do the same from 4 to 10.
+#: The oldest version, that of b087b62d, and all later ones. Entries do the same from 4 to 10.
 VERSIONS = (SUPPORTED[0], *range(10, SUPPORTED.stop))
 NAMES = {one.value: one.name for one in Command} | {number: name for name, number in AUTH_COMMANDS.items()}
 ADVICE = """

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.builds import install_build
+from tests.support.e2e.builds import BASELINE, install_build
 from tests.support.e2e.namespaces import Network, Process, needs_namespaces
 from tests.support.e2e.processes import CTL, UTL, wait_until
 from tests.support.e2e.secret_nodes import (
@@ -32,8 +32,6 @@ from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.costly, needs_namespaces]
 
-#: The last build without secrets.
-PLAINTEXT_BUILD = "b087b62d"
 VALUE = "a value that no request reads"
 
 
@@ -158,16 +156,31 @@ def test_rotation_under_load_loses_no_write_and_locks_out_the_old_secret(network
     writers.finish(nodes)
 
 
-@pytest.mark.parametrize("commit", [pytest.param(PLAINTEXT_BUILD, marks=pytest.mark.nightly), "current"])
-def test_upgrade_of_a_plaintext_cluster_loses_no_write(
-    commit: str, network: Network, tmp_path_factory: pytest.TempPathFactory
+@pytest.mark.nightly
+@pytest.mark.needs("git", ROOT / ".git")
+def test_upgrade_from_the_baseline_keeps_the_secret_valid(
+    network: Network, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    build = CURRENT if commit == "current" else install_build(commit, tmp_path_factory.mktemp("build"))
+    baseline = install_build(BASELINE, tmp_path_factory.mktemp("baseline"))
     nodes = add_nodes(network)
     workstation = add_workstation(network, nodes)
-    found_cluster(nodes, None, *(["--trusted-network"] if build == CURRENT else []), build=build)
+    found_cluster(nodes, SECRET, build=baseline)
     writers = Writers(workstation)
-    plaintext_writer = writers.start(None, build)
+    writers.start(SECRET, baseline)
+    for node in nodes:
+        writers.wait_for_writes()
+        node.stop()
+        node.start(SECRET)
+        node.wait_ready()
+    writers.finish(nodes)
+
+
+def test_upgrade_of_a_plaintext_cluster_loses_no_write(network: Network) -> None:
+    nodes = add_nodes(network)
+    workstation = add_workstation(network, nodes)
+    found_cluster(nodes, None, "--trusted-network")
+    writers = Writers(workstation)
+    plaintext_writer = writers.start(None)
     writers.wait_for_writes()
     workstation.secret = None
     cluster_id = workstation.status(nodes[0])["header"]["cluster_id"]

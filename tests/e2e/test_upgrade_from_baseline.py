@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,11 +20,11 @@ from tercet.core.apply_version import SUPPORTED
 from tests.support.e2e import running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
-from tests.support.e2e.machine_commands import ctl
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.running_jobs import Deliveries
+from tests.support.e2e.samples import use_peers
 from tests.support.e2e.shop import Shop
-from tests.support.e2e.stored_data import MACHINE_FLAGS, use_peers
+from tests.support.e2e.stored_data import MACHINE_FLAGS
 from tests.support.net.statemachine import jobs
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
 from tests.support.paths import ROOT
@@ -43,7 +43,13 @@ RECEIVED = "received and saved database snapshot"
 
 @pytest.fixture(scope="module")
 def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return install_build(BASELINE, tmp_path_factory.mktemp("baseline"))
+    directory = tmp_path_factory.mktemp("baseline")
+    python = install_build(BASELINE, directory)
+    # Both builds may have the same apply version, so nothing else would reveal a cluster of one build.
+    program = "import tercet.core; print(tercet.core.__file__)"
+    imported = subprocess.check_output([python, "-P", "-c", program], env=environment(), text=True)
+    assert Path(imported).is_relative_to(directory)
+    return python
 
 
 def connect(*members: Member) -> tercet.SyncClient:
@@ -148,38 +154,55 @@ class MixedCluster(Cluster):
             assert "alarms" not in member.http("/v3/maintenance/alarm", {"action": "GET"})
 
 
-@pytest.mark.parametrize(
-    "arguments", [("-m", "tercet", *MACHINE_FLAGS), (shop.__file__,)], ids=["standalone", "embedded"]
-)
-def test_upgrade_and_rollback_lose_no_write(
-    baseline: Path, arguments: tuple[str, ...], tmp_path: Path
+def upgrade_with_a_rollback(
+    cluster: MixedCluster, baseline: Path, after_restart: Callable[[Member], None] = lambda _: None
 ) -> None:
-    cluster = MixedCluster(tmp_path, baseline, arguments)
+    """Under load, upgrade two members, roll them back, and upgrade all. No write may be lost."""
     first, second, third = members = cluster.members
-    with cluster:
-        assert first.http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
-        with BackgroundWriter(lambda: connect(*members)) as writer, cluster.selling():
+    steps = [
+        (first, CURRENT, third),  # it gets a snapshot from a leader with the baseline
+        (second, CURRENT, None),
+        (first, baseline, second),  # and from one with this build
+        (second, baseline, None),
+        *((member, CURRENT, None) for member in members),
+    ]
+    assert first.http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
+    with BackgroundWriter(lambda: connect(*members)) as writer, cluster.selling():
+        writer.wait_for_write()
+        for member, build, leader in steps:
+            cluster.restart(member, build, snapshot_from=leader)
             writer.wait_for_write()
-            cluster.restart(first, CURRENT, snapshot_from=third)  # the leader has the baseline
-            cluster.restart(second, CURRENT)
-
-            cluster.restart(first, baseline, snapshot_from=second)  # the leader has this build
-            cluster.restart(second, baseline)
-
-            for member in members:
-                cluster.restart(member, CURRENT)
-                writer.wait_for_write()
-            wait_until(
-                "the newest apply version is active", lambda: third.apply_versions()[0] == SUPPORTED[-1]
-            )
-        cluster.check_members()
-        for member in members:
-            with connect(member) as db:
-                writer.check(db)
-            assert "Traceback" not in member.log
-        print(
-            f"{len(writer.acknowledged)} puts, {len(writer.failures)} failed; {len(cluster.sales)} commands"
+            after_restart(member)
+        wait_until(
+            "the newest apply version is active",
+            lambda: all(member.apply_versions()[0] == SUPPORTED[-1] for member in members),
         )
+    cluster.check_members()
+    for member in members:
+        with connect(member) as db:
+            writer.check(db)
+        assert "Traceback" not in member.log
+    print(f"{len(writer.acknowledged)} puts, {len(writer.failures)} failed; {len(cluster.sales)} commands")
+
+
+def test_embedded_members_at_an_older_apply_version_lose_no_write(baseline: Path, tmp_path: Path) -> None:
+    """The last member to be upgraded limits the version, so the upgrade always ends with an activation."""
+    cluster = MixedCluster(tmp_path, baseline, (shop.__file__,))
+    last = cluster.members[-1]
+    unlimited = last.arguments
+    last.arguments = [*unlimited, "--max-apply-version", str(SUPPORTED[-2])]
+
+    def check_version(restarted: Member) -> None:
+        assert restarted is last or restarted.apply_versions()[0] < SUPPORTED[-1]
+
+    try:  # as a context manager, the cluster would wait for the newest version
+        for member in cluster.members:
+            member.start()
+        cluster.wait_healthy()
+        last.arguments = unlimited  # from its next start on
+        upgrade_with_a_rollback(cluster, baseline, check_version)
+    finally:
+        cluster.kill_all()
 
 
 @contextmanager
@@ -195,12 +218,12 @@ def working(build: Path, node: str, cluster: Cluster) -> Iterator[None]:
             worker.kill()
 
 
-def test_jobs_run_on_workers_of_both_builds_during_an_upgrade_and_a_rollback(
+def test_standalone_members_lose_no_write_and_run_jobs_on_workers_of_both_builds(
     baseline: Path, tmp_path: Path
 ) -> None:
     flags = (*MACHINE_FLAGS, "--machine", f"{running_jobs.__file__}:Deliveries")
     cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", *flags))
-    first, second, _ = members = cluster.members
+    members = cluster.members
 
     def lead_until_both_workers_finish_jobs(leader: Member) -> None:
         cluster.elect(leader)
@@ -214,42 +237,12 @@ def test_jobs_run_on_workers_of_both_builds_during_an_upgrade_and_a_rollback(
             )
 
     with cluster, working(baseline, "old", cluster), working(CURRENT, "new", cluster):
-        assert first.http("/v3/lease/grant", {"ID": 1, "TTL": 3600})
         with connect(*members) as db:
             db.call(Deliveries.start, ["old", "new"])
-        upgrades = [(member, CURRENT) for member in members]
-        for member, build in [*upgrades[:2], (first, baseline), (second, baseline), *upgrades]:
-            cluster.restart(member, build)
-            lead_until_both_workers_finish_jobs(member)
+        upgrade_with_a_rollback(cluster, baseline, lead_until_both_workers_finish_jobs)
         with connect(*members) as db:
             db.call(Deliveries.stop)
             wait_until("the table is empty", lambda: not db.call(Deliveries.unfinished))
-        cluster.check_members()
-        for member in members:
-            assert "Traceback" not in member.log
-
-
-def test_bulk_action_needs_a_leader_of_this_build(baseline: Path, tmp_path: Path) -> None:
-    cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", "--machine", f"{jobs.__file__}:Queue"))
-    new, old, _ = cluster.members
-    fail_jobs = ("machine", "fail-job", "queue", "jobs")
-    with cluster, connect(*cluster.members) as db:
-        db.call(Queue.add, [1, 2, 3])
-        assert new.stop() == 0, new.log
-        new.program[0] = str(CURRENT)
-        new.start()
-        cluster.wait_healthy()
-        cluster.elect(old)
-        for member in (old, new):
-            assert ctl(member, *fail_jobs, "--state", "ready") == (
-                "Error: the leader's build cannot run bulk actions: upgrade the members, or pass the keys of"
-                " the jobs\nNo job was changed.\n"
-            )
-        assert ctl(new, *fail_jobs, "1") == "OK\n"
-
-        cluster.elect(new)
-        assert ctl(old, *fail_jobs, "--state", "ready") == "Marked as failed: 2 of 2 jobs\n"
-        assert db.call(Queue.counts)["failed"] == 3
 
 
 QUEUE_WITHOUT_JOBS = """

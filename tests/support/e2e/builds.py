@@ -8,8 +8,8 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-#: The released build. This build shares a cluster only with it.
-BASELINE = "b087b62d"
+#: The latest release, 0.2. This build shares a cluster only with it.
+BASELINE = "9a254876"
 #: For each kind of stored file and each version of its format, the oldest commit whose files must open.
 OLDEST_COMMITS = {
     ("data", 6): "7e2ca699",

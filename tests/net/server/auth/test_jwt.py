@@ -93,7 +93,7 @@ def test_public_key_verifies_but_cannot_sign(keys: dict[str, Keys]) -> None:
 
 
 def test_token_is_that_of_the_baseline() -> None:
-    """In a rolling upgrade, each build verifies the tokens of the other. b087b62d has issued this one."""
+    """In a rolling upgrade, each build verifies the tokens of the other. Version 0.2 issues this one."""
     token = (
         "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjcsImV4cCI6MTMwMH0"
         ".XBUmrDRO9lqPEUSzbyDgkUMAuoMt7vka3_sORLCdosw"
