@@ -24,9 +24,6 @@ from .rpc_errors import RpcRejected, Status, undecodable
 
 #: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 4
-#: Every backend stores the sum of its rows' checksums. An older build would leave that sum stale, and this
-#: version keeps it from opening the backend. Entries do the same as before.
-CHECKSUM_SUM: Final = 9
 #: With auth, the permissions of a job table protect the leases of its workers (``lease.workers``).
 GUARDED_WORKERS: Final = 11
 #: A restored or recovered node raises its revision (``core.revision_raise``).
@@ -36,7 +33,8 @@ REMOVAL_REASONS: Final = 11
 #: The versions that this build can apply. Only those on which code branches have a name.
 #: The others only keep older builds out of a cluster, because those lack a feature that this build has at
 #: every version: batched commands with ``idempotency_key`` or ``held`` (5), job tables (6), the check of
-#: stored enums (7), the rows of job controls (8), and the leader's notice to a follower that lags (10).
+#: stored enums (7), the rows of job controls (8), the sum of a backend's checksums (9), and the leader's
+#: notice to a follower that lags (10).
 SUPPORTED: Final = range(INITIAL, REMOVAL_REASONS + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.

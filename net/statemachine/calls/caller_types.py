@@ -2,7 +2,7 @@
 
 A typed call carries the digest of its description (``values.call_types``). If that matches, nothing more
 runs. Otherwise the member asks for the description itself, and ``attributes`` checks each call with it.
-A caller of an earlier build sends no digest, and is not checked.
+A caller whose signature has no record or enum sends no digest, and is not checked.
 """
 
 from __future__ import annotations

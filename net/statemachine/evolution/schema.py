@@ -278,8 +278,7 @@ class Plan:
 
         merger = Merger(is_same_version=self._is_same_version)
         shape = merger.merge(name, old_field.shape, new_shape)
-        # The defaults in the scheduler's rows never change, so those need no stamp. During an upgrade, a
-        # member of the previous build reads them too: it ignores a new attribute, but stops at a stamp.
+        # The defaults in the scheduler's rows never change, so those need no stamp and no rewrite.
         needs_defaults = merger.has_new_attribute and not is_scheduler_table(name)
         must_update_old_values = needs_defaults or shape.conversion_versions()
         if not must_update_old_values:

@@ -82,7 +82,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
-    # These describe an enum. An earlier build ignores and omits them.
+    # These describe an enum. A schema that an earlier build has stored may lack them.
     members: dict[str, str] = {}  # the ``repr`` of each value by name, with aliases; also of a record's tag
     flag_bits: int = 0  # of a ``Flag``: the bits that a value may combine
 

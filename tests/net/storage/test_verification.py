@@ -17,9 +17,8 @@ from typing import Any
 
 import pytest
 
-from tercet.core.apply_version import CHECKSUM_SUM, SUPPORTED, encode_activation
+from tercet.core.apply_version import SUPPORTED
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
-from tercet.core.command import Command, encode_command
 from tercet.core.errors import Corruption, Damaged
 from tercet.core.etcd.snapshot import HASH_BYTES
 from tercet.core.machine import Machine
@@ -207,25 +206,20 @@ async def test_sum_stays_correct_through_commits_a_defragmentation_and_a_tool(tm
         assert backend._environment.row_count() == len(stored) + 1
 
 
-@pytest.mark.parametrize(("version", "has_sum"), [(CHECKSUM_SUM - 1, False), (CHECKSUM_SUM, True)])
-async def test_sum_is_stored_only_once_older_builds_reject_the_backend(
-    tmp_path: Path, version: int, has_sum: bool
-) -> None:
-    """Until then, a rollback may open the backend with a build that does not update the sum."""
+async def test_first_commit_of_a_member_stores_the_sum(tmp_path: Path) -> None:
     storage, _ = await Storage.open(world(), str(tmp_path), ME, segment_bytes=4096)
     with (
         closing(storage),
         closing(Committer(world(), str(tmp_path), storage, CommitterConfig())) as committer,
     ):
         replica = attach_replica(world(), committer)
-        entry = Entry(TERM, 1, encode_command(Command.APPLY_VERSION, 1, 1, encode_activation(version, ())))
+        entry = Entry(TERM, 1, b"")
         await storage.append(HardState(TERM), (entry,))
         apply_entry(replica, entry)
         await committer.commit()
         with closing(committer.backend.view()) as view:
             hidden_rows = committer.backend._environment.row_count() - len(list(view.rows()))
-        assert committer.backend.get("apply_version", b"active") == b"%d" % version
-        assert hidden_rows == has_sum
+        assert hidden_rows == 1
 
 
 def test_wrong_number_of_rows_is_detected(tmp_path: Path) -> None:

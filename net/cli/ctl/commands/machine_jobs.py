@@ -119,9 +119,6 @@ def _run_step(
     if not response.HasField("failure"):
         result: dict[str, Any] = json.loads(response.result)
         return result
-    if response.failure.code == Status.INVALID_ARGUMENT:  # the leader's method has no parameter ``bulk``
-        text = "the leader's build cannot run bulk actions: upgrade the members, or pass the keys of the jobs"
-        raise RpcRejected(Status.UNIMPLEMENTED, text)
     raise RpcRejected(Status(response.failure.code), response.failure.message)
 
 

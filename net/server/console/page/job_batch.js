@@ -2,7 +2,7 @@
 // retry-job`, and this page only passes the result of each step to the next (statemachine/jobs/bulk.py).
 
 import { changeInDialog } from "./actions.js";
-import { callWithLeader, INVALID_ARGUMENT, RpcError } from "./api.js";
+import { callWithLeader, RpcError } from "./api.js";
 import { button, h, note } from "./dom.js";
 import { count, plural } from "./format.js";
 import { session } from "./session.js";
@@ -52,10 +52,7 @@ async function runStep({ machine, field }, bulk, signal) {
   };
   const { result, failure } = await callWithLeader("machine/call", message, signal);
   if (!failure) return JSON.parse(result);
-  // The leader's method has no parameter `bulk`.
-  const isUnsupported = failure.code === INVALID_ARGUMENT;
-  const unsupported = "the leader's build cannot run bulk actions: upgrade the members";
-  throw new RpcError(failure.code, isUnsupported ? unsupported : failure.message);
+  throw new RpcError(failure.code, failure.message);
 }
 
 /** Retry the selected jobs, and return a summary. An error has the count so far. */

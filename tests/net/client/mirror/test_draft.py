@@ -9,10 +9,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-import tercet
 from tercet.core import group
 from tercet.core.group import Group
-from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.mirror.config import mirror_config
 from tercet.net.client.mirror.draft import Draft
 from tercet.net.server.services import machine_table_keys
@@ -44,7 +42,6 @@ class Table:
 
     async def fetch(self):
         response = self.feed.read(self.draft.request())
-        response.cursor.format = b"unchanged"
         await self.draft.apply(response)
         return response
 
@@ -128,8 +125,3 @@ async def test_listing_omits_the_changes_that_a_later_page_has(monkeypatch):
     await table.fetch()
     table.write(rows("a", 50, "bob"))
     assert sum(len(response.present) for response in await table.catch_up()) == 50
-
-
-async def test_member_that_sends_only_keys_is_not_misread():
-    with pytest.raises(tercet.Unavailable, match="upgrade Tercet on the members"):
-        await Table().draft.apply(rpc.TableKeysResponse(is_first_page=True))

@@ -47,7 +47,7 @@ def test_only_another_digest_needs_the_description() -> None:
     assert harness.request(calls_of(shop(Old).put, 1, Old(True))) == [None]
     newer = calls_of(shop(New).put, 2, New(True))
     assert harness.request(newer) == [TYPES_NEEDED]
-    assert harness.request(replace(newer, types_digest=0)) == [None]  # as from an earlier build
+    assert harness.request(replace(newer, types_digest=0)) == [None]  # as with nothing to describe
 
 
 def described(shape: Shape) -> bytes:
