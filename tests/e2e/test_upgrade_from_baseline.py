@@ -58,7 +58,7 @@ def connect(*members: Member) -> tercet.SyncClient:
 
 async def sell_with_options(endpoint: str, item: str) -> int:
     """Sell an item once, by concurrent calls that have one idempotency key or a lost lock."""
-    numbers = set()
+    numbers: set[int] = set()
 
     async def sell_with_key() -> None:
         numbers.add(await db.call(Shop.sell, item, idempotency_key=item))
