@@ -1,11 +1,14 @@
-"""Tests of the advice that a member gives when it cannot bind an address."""
+"""Which ports of a member admit only its own user, and its advice when it cannot bind an address."""
 
 from __future__ import annotations
 
 import socket
 import subprocess
 import sys
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -14,7 +17,56 @@ from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.listeners import Listeners
 from tercet.net.real.bind_errors import port_owner
 from tercet.net.real.world import real_world
+from tercet.net.tls.secret import Secret
 from tercet.net.tls.settings import TlsSettings
+from tercet.net.world import Listener, World
+
+from tests.support.simulated_host import run_in_world
+
+MUTUAL, _ = Secret((b"\x5e" * 32,)).member_tls(TlsSettings(), TlsSettings(), ["127.0.0.1"])
+NO_CA = {"trusted_ca_file": "", "client_cert_auth": False}
+SYSTEM_CAS = {"trusted_ca_file": ""}
+
+
+@pytest.mark.parametrize("port", ["peer", "client", "client_http", "metrics"])
+@pytest.mark.parametrize(
+    ("schemes", "tls_changes", "is_node", "is_private"),
+    [
+        ("http", NO_CA, True, True),
+        ("http", {}, True, True),
+        ("https", NO_CA, True, True),
+        ("https", SYSTEM_CAS, True, True),
+        ("https", {}, True, False),
+        ("https http", {}, True, True),
+        ("http https", {}, True, True),
+        ("http", NO_CA, False, False),
+    ],
+)
+def test_port_of_a_local_node_admits_other_users_only_with_a_certificate_or_for_metrics(
+    port: str, schemes: str, tls_changes: dict[str, Any], is_node: bool, is_private: bool
+) -> None:
+    own = MUTUAL._replace(**tls_changes)
+    other = MUTUAL if tls_changes else MUTUAL._replace(**NO_CA)  # these settings must have no effect
+    config = MemberConfig(
+        listen_peer_urls=(),
+        listen_client_urls=(),
+        peer_tls=own if port == "peer" else other,
+        client_tls=other if port == "peer" else own,
+        serves_only_own_user=is_node,
+    )
+    urls = tuple(f"{scheme}://127.0.0.1:2379" for scheme in schemes.split())
+    restricted = []
+
+    def restrict(listener: Listener) -> Listener:
+        restricted.append(listener)
+        return listener
+
+    async def bind(world: World) -> None:
+        with closing(Listeners(replace(world, admit_only_own_user=restrict))) as listeners:
+            await listeners.open(replace(config, **{f"listen_{port}_urls": urls}))
+
+    run_in_world(bind)
+    assert bool(restricted) == (is_private and port != "metrics")
 
 
 def advice(problem: type[Exception], **config: object) -> list[str]:
