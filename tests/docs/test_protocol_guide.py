@@ -55,6 +55,7 @@ def test_lease_does_not_survive_a_leap_of_the_monitors_clock(tmp_path):
     assert "assert 2 <= 1" in output, output
 
 
+@pytest.mark.nightly
 def test_both_searches_find_the_mistake(tmp_path):
     write_files(tmp_path)
     output = run_pytest(tmp_path, *SEED, "--tercet-jobs=1")

@@ -25,6 +25,7 @@ from tercet.reports.lessons.lesson import course
 from tests.support.docs.tables import table_row
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT
 from tests.support.paths import ROOT
+from tests.support.plugins.tiers import nightly
 
 README = (ROOT / "README.md").read_text()
 
@@ -248,7 +249,7 @@ def planted():
     "bug",
     [
         "MUTATIONS['ack-before-fsync'].apply()",
-        "patch.object(wal, 'encode_record', lambda at, vote, log: encode(at, vote, log[:-1]))",
+        nightly("patch.object(wal, 'encode_record', lambda at, vote, log: encode(at, vote, log[:-1]))"),
     ],
     ids=["Raft", "WAL"],
 )
