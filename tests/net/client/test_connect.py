@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, nullcontext
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -114,14 +115,22 @@ async def test_client_takes_the_intended_credentials(tmp_path: Path, monkeypatch
                     await put(endpoint, **options)
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("secret", "tls"), *product(("secret", "tls"), ("cacert", "cert", "key", "insecure_skip_tls_verify"))],
+)
+def test_no_credential_overrides_another_silently(first: str, second: str) -> None:
+    values: dict[str, Any] = {"secret": "5e" * 32, "insecure_skip_tls_verify": True}
+    with pytest.raises(ValueError, match=f"{first}= replaces"):
+        tercet.connect(**{name: values.get(name, "path") for name in (first, second)})
+
+
 def test_invalid_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="at least one endpoint"):
         tercet.connect([])
     with pytest.raises(OSError, match="typo"):
         tercet.connect("db:2379", cacert="typo.pem")
     tercet.connect("http://db:2379", cacert="typo.pem")  # it does not use the file
-    with pytest.raises(ValueError, match="tls= replaces"):
-        tercet.connect(tls="certs", cacert="ca.crt")
     monkeypatch.setenv("ETCDCTL_INSECURE_TRANSPORT", "maybe")
     with pytest.raises(ValueError, match="ETCDCTL_INSECURE_TRANSPORT must be true or false"):
         tercet.connect_sync()

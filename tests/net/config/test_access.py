@@ -126,6 +126,25 @@ def test_rejection_names_an_open_address_beyond_loopback_first():
         guarded(flags)
 
 
+@pytest.mark.parametrize(
+    ("flags", "environment", "scheme", "rejects_pages"),
+    [
+        ("", {}, "http", False),
+        ("", {"TERCET_SECRET": SECRET}, "https", True),
+        ("--peers=n1=db", {}, "http", True),
+        ("--peers=n1=db", {"TERCET_SECRET": SECRET}, "https", True),
+        ("--peers=n1=db --peer-cert-file=c --peer-key-file=k", {}, "https", True),
+        ("--peers=n1=db --peer-auto-tls", {}, "https", True),
+    ],
+)
+def test_each_setting_alone_encrypts_the_peer_port_or_rejects_pages(
+    flags, environment, scheme, rejects_pages
+):
+    config = parse(["--name=n1", *flags.split()], environment).config
+    assert {url.partition(":")[0] for url in (*config.listen_peer_urls, *config.peers.values())} == {scheme}
+    assert config.reject_cross_origin == rejects_pages
+
+
 def test_explicit_settings_for_browsers_stay():
     config = guarded("--peers=n1=localhost --host-whitelist=* --reject-cross-origin=false")
     assert (config.host_whitelist, config.reject_cross_origin) == (("*",), False)

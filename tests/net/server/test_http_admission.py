@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 
@@ -44,6 +45,27 @@ async def test_unlisted_host_gets_421() -> None:
             assert status == 421
             assert b'e.g. etcd --host-whitelist "x"' in text
         assert json.loads(log[0])["msg"] == "rejecting HTTP request to prevent DNS rebinding attacks"
+
+
+@pytest.mark.parametrize(("settings", "checked_ports"), [
+    ({}, {"client"}),
+    ({"serves_only_own_user": True}, {"client", "peer"}),
+    ({"checks_host_on_all_ports": True}, {"client", "peer", "metrics"}),
+])  # fmt: skip
+async def test_host_is_checked_on_each_port_that_a_web_page_must_not_reach(
+    settings: dict[str, Any], checked_ports: set[str]
+) -> None:
+    config = MemberConfig(host_whitelist=("example.com",), **settings)
+    world = real_world("n1", log_level="fatal", environment={})
+    for port, handler, path in (
+        ("client", make_http1_handler(http_replica(), config, Methods()), "/version"),
+        ("peer", make_http1_handler(http_replica(), config, None), "/version"),
+        ("metrics", make_metrics_handler(http_replica(), config), "/metrics"),
+    ):
+        async with serve_http(world, handler) as connect:
+            client = await connect()
+            await client.send("GET", path)
+            assert (await client.response())[0] == (421 if port in checked_ports else 200), port
 
 
 async def test_any_host_is_allowed_over_tls() -> None:

@@ -66,6 +66,27 @@ def test_holder_of_the_secret_is_root_only_without_other_credentials(flags, sour
     assert identity(context.destination("copy:2379").tls) == destination
 
 
+@pytest.mark.parametrize("environment", [{}, {"TERCET_SECRET": SECRET}], ids=["no secret", "secret"])
+@pytest.mark.parametrize("flag", ["cert", "key"])
+def test_half_of_a_key_pair_selects_neither_plaintext_nor_root(flag, environment):
+    with pytest.raises(Failure):
+        mirror(f"--{flag}=missing", environment).settings()
+
+
+@pytest.mark.parametrize(
+    ("flags", "source", "destination"),
+    [
+        ("", PLAINTEXT, PLAINTEXT),
+        ("--insecure-transport=false", CERTIFICATES, PLAINTEXT),
+        ("--dest-insecure-transport=false", PLAINTEXT, CERTIFICATES),
+    ],
+)
+def test_plaintext_can_be_declined_without_a_secret(flags, source, destination):
+    context = mirror(flags, {})
+    assert identity(context.settings().tls) == source
+    assert identity(context.destination("copy:2379").tls) == destination
+
+
 @pytest.mark.parametrize("variable", ["TERCET_SECRET", "TERCET_SECRET_FILE"])
 def test_empty_variable_does_not_select_plaintext(variable):
     with pytest.raises(Failure, match=f"{variable} is empty"):
