@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import pytest
 
 import tercet
@@ -13,6 +15,7 @@ from tercet.net.statemachine.values.arguments import json_decoder_for
 from tercet.sim.faults.operator import call_unary
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.statemachine.operations import options, send
 
 
 class Counter(tercet.StateMachine):
@@ -70,6 +73,37 @@ def test_calls_of_inherited_methods_do_not_grow_the_decoder_cache() -> None:
             assert json_decoder_for.cache_info().currsize == before
 
     with_cluster(test, options={"machines": (definition_of(Clicks),)})
+
+
+@dataclass
+class Rang:
+    pass
+
+
+class Bell(tercet.StateMachine):
+    @tercet.command
+    def ring(self) -> None:
+        self.emit(Rang())
+
+
+def test_position_is_lost_with_its_state_unless_it_is_before_the_first_event() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Counter.add, 1)  # both state machines now exist
+            async with db.subscribe(Bell, Rang) as used, db.subscribe(Bell, Rang) as unused:
+                for number in (1, 2):
+                    await db.call(Bell.ring)
+                    assert await anext(used) == (number, Rang())
+                deletion = machines_pb2.ManageRequest(kind="DELETE", id=1, machine="bell")
+                while not (await send(db, deletion)).is_done:
+                    pass
+                for _ in range(3):
+                    await db.call(Bell.ring)
+                with pytest.raises(tercet.EventsLost):
+                    await anext(used)
+                assert await anext(unused) == (1, Rang())
+
+    with_cluster(test, options=options(Bell, Counter))
 
 
 def test_call_requires_permission_for_its_method_when_auth_is_on() -> None:

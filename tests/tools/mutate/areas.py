@@ -33,7 +33,7 @@ AREAS: Final = {
         "tests/core/auth tests/core/lease tests/core/test_machine*.py tests/core/test_recorded_logs.py"
         " tests/net/server/auth tests/net/server/test_console_simulated.py tests/net/server/test_http.py"
         " tests/net/server/test_http_simulated.py tests/net/server/test_log_level.py"
-        " tests/net/config/test_access.py"
+        " tests/net/server/test_http_admission.py tests/net/config/test_access.py"
         " tests/net/statemachine/calls/test_error_permissions.py",
     ),
     "tls": Area(
@@ -91,7 +91,8 @@ AREAS: Final = {
     "mirrors": Area(
         "net/client/mirror net/client/local_copy.py net/server/services/machine_table_keys.py",
         "tests/net/client/mirror tests/net/client/test_observe.py tests/net/client/test_spread_table.py"
-        " tests/net/client/recipes/spread/test_table_view.py",
+        " tests/net/client/recipes/spread/test_table_view.py"
+        " tests/net/server/services/test_machine_table_keys.py",
     ),
     "evolution": Area(
         "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"

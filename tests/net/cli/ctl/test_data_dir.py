@@ -1,4 +1,4 @@
-"""Tests of offline defragmentation."""
+"""Tests of the commands that work on the data directory of a stopped member."""
 
 from __future__ import annotations
 
@@ -110,3 +110,10 @@ def test_defrag_without_its_safeguard_needs_no_wal_but_a_stopped_member(
     with held(data_dir / "member" / "backend"):
         _, _, error = defrag(capfd, f"--data-dir={data_dir}", "--timeout=1ms")
     assert "in use" in error
+
+
+def test_recovery_does_not_skip_a_member_whose_wal_is_elsewhere(
+    data_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert run_program(ETCDUTL, ["recover", str(data_dir)], {}) == 1
+    assert "--wal-dir" in capfd.readouterr().err

@@ -125,3 +125,16 @@ async def test_listing_omits_the_changes_that_a_later_page_has(monkeypatch):
     await table.fetch()
     table.write(rows("a", 50, "bob"))
     assert sum(len(response.present) for response in await table.catch_up()) == 50
+
+
+@pytest.mark.parametrize("change", ["update", "deletion", "empty listing"])
+async def test_each_kind_of_response_alone_replaces_the_state(change):
+    table = Table()
+    table.write(rows("a", 1))
+    await table.catch_up()
+    assert dict(table.draft.state()) == table.model
+    table.write({("a", 0): ["bob"] if change == "update" else None})
+    if change == "empty listing":  # another member responds
+        table.feed = machine_table_keys._Feed(2, Group(), with_values=True)
+    await table.catch_up()
+    assert dict(table.draft.state()) == table.model

@@ -1,0 +1,88 @@
+"""A restore replaces no data, keeps a cluster's ID only in that cluster's place, and raises the revision."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.etcd.data_dir import LOG_NAME
+from tercet.core.etcd.schema import CLUSTER_ID, EtcdState, StoredMember, encode_state
+from tercet.core.etcd.snapshot import Export
+from tercet.core.etcd.wal import read_log
+from tercet.core.incarnation import Incarnation
+from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
+from tercet.net.startup.revision_raise import append_raise
+
+from tests.support.net.startup.bench import CLUSTER, ELSEWHERE, FLAGS, MEMBERS, URLS, on_bench
+
+
+def save_backup(disk, *, has_cluster_id=True):
+    state = EtcdState(members=tuple(StoredMember(id=one.id, peer_urls=one.peer_urls) for one in MEMBERS))
+    buckets = list(encode_state(state, lambda: iter(())))
+    if has_cluster_id:
+        buckets.append((CLUSTER_ID + b"%016x" % CLUSTER, lambda: iter(())))
+    export = Export(sorted(buckets))
+    for _ in export.measure():
+        pass
+    disk.write_atomic("/backup.db", b"".join(export.chunks(32_768)))
+
+
+@pytest.mark.parametrize(
+    ("names", "is_restored"),
+    [("", True), ("found", True), ("other", False), ("found other", False)],
+)
+@on_bench
+async def test_directory_may_have_only_a_request_to_found_a_cluster(bench, names, is_restored):
+    save_backup(bench.disk)
+    bench.disk.make_dirs("/data")
+    for name in names.split():
+        bench.disk.write_atomic(f"/data/{name}", b"")
+    if is_restored:
+        await restore(bench.world, "/backup.db", RestoreOptions(data_dir="/data"))
+    else:
+        with pytest.raises(RestoreError):
+            await restore(bench.world, "/backup.db", RestoreOptions(data_dir="/data"))
+    assert bench.disk.list("/data") == (["member"] if is_restored else names.split())
+
+
+@pytest.mark.parametrize(
+    ("has_cluster_id", "token", "other_url", "keeps_id"),
+    [
+        (True, "etcd-cluster", URLS["b"], True),
+        (True, "etcd-cluster", ELSEWHERE, False),
+        (True, "new", URLS["b"], False),
+        (False, "etcd-cluster", URLS["b"], False),
+    ],
+)
+@on_bench
+async def test_cluster_id_stays_only_without_a_token_and_with_saved_addresses(
+    bench, has_cluster_id, token, other_url, keeps_id
+):
+    save_backup(bench.disk, has_cluster_id=has_cluster_id)
+    options = RestoreOptions(
+        name="a", data_dir="/data", initial_cluster={"a": (URLS["a"],), "b": (other_url,)},
+        initial_cluster_token=token, initial_advertise_peer_urls=(URLS["a"],),
+    )  # fmt: skip
+    await restore(bench.world, "/backup.db", options)
+    cluster_id = read_log([(LOG_NAME, bench.disk.read(f"/data/member/wal/{LOG_NAME}"))]).cluster_id
+    assert cluster_id and (cluster_id == CLUSTER) == keeps_id
+
+
+@pytest.mark.parametrize(
+    ("limit", "active", "is_raised"),
+    [
+        (0, RAISED_REVISION - 1, True),
+        (RAISED_REVISION, RAISED_REVISION - 1, True),
+        (RAISED_REVISION - 1, RAISED_REVISION, True),
+        (RAISED_REVISION - 1, RAISED_REVISION - 1, False),
+    ],
+)
+@on_bench
+async def test_only_a_limit_below_an_inactive_apply_version_prevents_the_raise(
+    bench, limit, active, is_raised
+):
+    await bench.store(MEMBERS[:1], Incarnation(id=7, origin=5))
+    recovered = (await bench.load(**FLAGS)).recovered
+    recovered.committer.machine.apply_version.adopt(active, "the test")
+    raised = await append_raise(bench.world, recovered, limit)
+    assert (raised.state.log.last_index > recovered.state.log.last_index) == is_raised
