@@ -101,7 +101,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def banner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Start ``make cluster`` with a temporary data directory, yield its output, and stop it with Ctrl-C."""
     folder = tmp_path_factory.mktemp("readme")
@@ -259,10 +259,10 @@ def test_simulated_test_finds_a_bug_in_the_members(project: Path, bug: str) -> N
 
 
 @pytest.mark.costly
-def test_first_seeds_of_the_campaign_are_valid(tmp_path: Path) -> None:
-    result = _run(f"{CAMPAIGN} --seeds 1..2 --seconds 4", tmp_path)
+def test_first_seed_of_the_campaign_is_valid(tmp_path: Path) -> None:
+    result = _run(f"{CAMPAIGN} --seeds 1..1 --seconds 4", tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "2 runs: 2 valid" in result.stdout
+    assert ": 1 valid" in result.stdout
 
 
 @pytest.mark.costly

@@ -23,6 +23,7 @@ from tercet.net.tls.settings import ClientTls, TlsSettings
 from tests.support.docs.runbooks import NEED_HOSTS, exercises, expand, read_exercises
 from tests.support.docs.shell import Command, Shell, run_commands, run_page, sections
 from tests.support.paths import DOCS
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -83,7 +84,7 @@ def test_local_cluster_gains_a_learner_and_tests_a_backup(tmp_path: Path) -> Non
         run_commands([*functions, *exercises(read_exercises("local_cluster.md"))[""]], shell)
 
 
-@pytest.mark.parametrize("kind", KINDS_OF_CLUSTER)
+@pytest.mark.parametrize("kind", nightly_except(KINDS_OF_CLUSTER, ["embedded", "etcd's flags"]))
 def test_backup_is_restored_in_a_running_cluster_with_a_secret(
     kind: str, practice_shell: Shell, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ import pytest
 from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutput
 
 from tests.support.paths import ROOT
+from tests.support.plugins.tiers import nightly
 from tests.support.user_pytest import apply_diff, assert_report_includes, run_pytest
 
 PAGES = ("testing.md", "search.md", "failure-reports.md", "concepts/simulation.md")
@@ -253,10 +254,11 @@ def test_injected_fault_and_written_replay_argument_fire(tmp_path: Path) -> None
 
 
 @pytest.mark.costly
-def test_progress_example_passes_and_fails_if_the_tasks_stay(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", ["--tercet-replay=0", nightly("")], ids=["one run", "search"])
+def test_progress_example_passes_and_fails_if_the_tasks_stay(options: str, tmp_path: Path) -> None:
     example = block("python", "# test_progress.py")
     (tmp_path / "test_progress.py").write_text(example)
-    assert "1 passed" in run_pytest(tmp_path)
+    assert "1 passed" in run_pytest(tmp_path, *options.split())
     (tmp_path / "test_progress.py").write_text(
         example.replace("tick, db, ticks)", "tick, db, ticks, ttl=60)")
     )
