@@ -17,7 +17,7 @@ ANCESTORS_MAX: Final = 16
 
 
 class Incarnation(msgspec.Struct, frozen=True, array_like=True):
-    """One incarnation. Before the first leader has started it, only ``origin`` is set."""
+    """One incarnation. Before the first leader has started it, only ``origin`` and ``created_at`` are set."""
 
     id: int = 0  # random, 63 bits; 0: not started yet
     index: int = 0  # of the entry that started it
@@ -26,7 +26,9 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True):
     origin: int | None = 0
     #: The IDs of the incarnations from which it was recovered, oldest first; empty unless it was recovered.
     ancestors: tuple[int, ...] = ()
-    created_at: float = 0.0  # Unix seconds, by the clock of the member that proposed it
+    #: Unix seconds, by the clock of the member that proposed it. Until then, the time at which the restored
+    #: snapshot was saved, or 0.
+    created_at: float = 0.0
 
     def encode(self) -> bytes:
         """Return the incarnation as one line of JSON."""

@@ -27,7 +27,16 @@ from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
 from .bbolt import Bucket
-from .schema import CLUSTER_ID, V2_STORE, BucketEntries, Entries, StoredMember, encode_revision, no_entries
+from .schema import (
+    CLUSTER_ID,
+    SAVED_AT,
+    V2_STORE,
+    BucketEntries,
+    Entries,
+    StoredMember,
+    encode_revision,
+    no_entries,
+)
 from .snapshot import Import
 from .wal import records
 
@@ -49,6 +58,11 @@ _INDEX = Layout(">Q")
 _NO_TIME = "0001-01-01T00:00:00Z"
 
 
+def relies_on_clock(member_count: int, bump: int) -> bool:
+    """Return whether only the clock keeps a restore from repeating revisions (``core.revision_raise``)."""
+    return member_count == 1 and not bump
+
+
 def restored_buckets(
     source: Import, members: Sequence[MemberView], bump: int = 0
 ) -> list[tuple[bytes, Entries]]:
@@ -62,7 +76,9 @@ def restored_buckets(
     """
     source_buckets = dict(source.buckets())
     meta = _restored_meta(source_buckets.get(b"meta"), members)
-    omitted = (V2_STORE, CLUSTER_ID)
+    omitted: tuple[bytes, ...] = (V2_STORE, CLUSTER_ID)
+    if not relies_on_clock(len(members), bump):
+        omitted += (SAVED_AT,)
     buckets: dict[bytes, Entries] = {
         name: BucketEntries(bucket) for name, bucket in source_buckets.items() if not name.startswith(omitted)
     }

@@ -91,7 +91,11 @@ class RestoreJob:
             if bucket in (INDEX_BUCKET, DATA_BUCKET, MACHINE_BUCKET, AUTH, "lease"):
                 digest.update(key + value)
             yield bucket, key, value
-        yield Incarnation(origin=int.from_bytes(digest.digest()) if self._is_snapshot else None).row()
+        if self._is_snapshot:
+            origin = int.from_bytes(digest.digest())
+            yield Incarnation(origin=origin, created_at=float(self._source.saved_at())).row()
+        else:
+            yield Incarnation(origin=None).row()
         yield self._meta_row()
 
     def _state_rows(self) -> Iterator[tuple[str, bytes, bytes]]:

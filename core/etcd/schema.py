@@ -54,6 +54,10 @@ BUILD = b"tercetBuild="
 #: The prefix of an empty bucket whose name ends with the hexadecimal ID of a cluster with ``peers``.
 CLUSTER_ID = b"tercetCluster="
 
+#: The prefix of an empty bucket whose name ends with the Unix time, in whole seconds, at which a running
+#: member has saved the file.
+SAVED_AT = b"tercetSaved="
+
 #: The rows of user state machines (``core.machine_rows``); omitted if empty.
 MACHINES = b"tercetMachines"
 

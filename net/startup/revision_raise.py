@@ -7,9 +7,10 @@ import dataclasses
 import msgspec
 
 from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.errors import Rejected
 from tercet.core.incarnation import Incarnation
 from tercet.core.incarnation_rule import claim_of
-from tercet.core.revision_raise import raise_entries, scale_for
+from tercet.core.revision_raise import clock_problem, raise_entries, scale_for, target_at
 
 from ..replica.incarnation_guard import new_incarnation_id
 from ..world import World
@@ -25,6 +26,7 @@ async def append_raise(world: World, recovered: RecoveredState, max_apply_versio
         max_apply_version: If the raise needs a newer one, this only logs a warning. 0: no limit.
 
     Raises:
+        Rejected: The clock is behind the time of the restored snapshot. Nothing was written.
         StorageFailed: The disk failed. The next start completes the raise.
     """
     machine = recovered.committer.machine
@@ -33,8 +35,10 @@ async def append_raise(world: World, recovered: RecoveredState, max_apply_versio
         world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
         return recovered
     now = world.clock.wall()
-    scale = scale_for(now, machine.revision)
-    target = scale.revision_at(now)
+    saved_at = 0.0 if machine.incarnation.id else machine.incarnation.created_at
+    if problem := clock_problem(now, saved_at):
+        raise Rejected(problem)
+    target = target_at(now, machine.revision, saved_at)
     if target > machine.revision:
         world.probe.log("info", "raising the revision after a restore or a recovery", revision=target)
     else:
@@ -45,9 +49,10 @@ async def append_raise(world: World, recovered: RecoveredState, max_apply_versio
     incarnation = recovered.claim.incarnation
     proposal = None
     if not incarnation.id:
-        # Clients follow only a later incarnation. If the previous one has started with a fast clock, its
-        # revision shows until when.
-        created_at = max(now, scale.time_of(machine.revision + 1))
+        # Clients follow only a later incarnation. If the previous one has started with a fast clock, the
+        # revision is ahead by as much.
+        scale = scale_for(now, machine.revision)
+        created_at = max(now, scale.time_of(max(target, machine.revision + 1)))
         proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=created_at)
     entries = raise_entries(state.log, state.config.node_id, proposal, target)
     await recovered.storage.append(None, entries)

@@ -20,6 +20,7 @@ import trio
 
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.errors import TercetError
+from tercet.core.etcd.snapshot import Import
 from tercet.core.machine import Machine
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.snapshot_metadata import SNAPSHOT_MODE
@@ -351,6 +352,10 @@ class _Procedure:
             bump_revision=bump,
             mark_compacted=bump > 0,
         )
+        # An operator corrects a clock that a fault has left behind that of the backup, as the error advises.
+        saved_at = Import(lambda offset, length: backup[offset : offset + length], len(backup)).saved_at()
+        clock = self._sim.host(name).clock
+        clock.jump(max(0, saved_at * 10**9 - clock.wall_ns()))
         world.disk.write_atomic(_BACKUP_FILE, backup)
         await restore(world, _BACKUP_FILE, options)
 

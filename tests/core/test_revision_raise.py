@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from tercet.core import revision_raise
 from tercet.core.apply_version import INITIAL, RAISED_REVISION
 from tercet.core.command import HEADER, Command, encode_command
 from tercet.core.incarnation import Incarnation
@@ -16,7 +17,7 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.raft.log import Log, empty_log
 from tercet.core.raft.types import Entry, EntryKind
-from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, is_raise_due, raise_entries, scale_for
+from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, is_raise_due, raise_entries
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -112,8 +113,8 @@ def test_any_prefix_of_the_entries_leads_to_one_raise_of_old_data(durable_count:
     assert not is_raise_due(machine.incarnation, log)
 
 
-def target_at(now: float, revision: int = 1) -> int:
-    return scale_for(now, revision).revision_at(now)
+def target_at(now: float, revision: int = 1, saved_at: float = 0) -> int:
+    return revision_raise.target_at(now, revision, saved_at)
 
 
 def new_year(year: int) -> float:
@@ -129,6 +130,13 @@ def test_revision_has_at_most_14_digits_until_2057_and_then_keeps_rising() -> No
 @pytest.mark.parametrize("revision", [ROUNDED_MIN, int(new_year(2027) * 1e6)])
 def test_revision_in_microseconds_keeps_that_scale(revision: int) -> None:
     assert target_at(new_year(2028), revision) == new_year(2028) * 1e6
+
+
+def test_revision_that_is_ahead_of_its_snapshots_time_rises_by_the_time_since() -> None:
+    saved_at = new_year(2027)
+    ahead = target_at(saved_at + 3600)
+    assert target_at(saved_at + 2, ahead, saved_at) == ahead + 200_000
+    assert target_at(saved_at + 2, 7, saved_at) == target_at(saved_at + 2)
 
 
 def test_wrong_clock_neither_lowers_nor_overflows_the_revision() -> None:

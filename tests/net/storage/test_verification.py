@@ -127,12 +127,12 @@ async def test_flip_in_each_kind_of_row_fails_start_backup_and_transfer(
     async def download(view: SnapshotView) -> None:
         await SnapshotService(world(), parts)._read(view, world().budget.run(_messages_in_steps(view)))
 
-    with closing(storage), closing(committer.backend), SnapshotView(parts, "build") as backup:
+    with closing(storage), closing(committer.backend), SnapshotView(parts, "build", 0) as backup:
         assert list(_messages_in_steps(backup))
         for offsets, mask in flips_in_row(path, *row):
             with flipped(path, offsets, mask):
                 shutil.copy(path, stopped)
-                with pytest.raises(ViewDamaged), SnapshotView(parts, "build") as new_backup:
+                with pytest.raises(ViewDamaged), SnapshotView(parts, "build", 0) as new_backup:
                     await download(new_backup)
                 with pytest.raises(ViewDamaged):  # the damage appears during a download
                     await download(backup)

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.core import lifecycle
-from tercet.core.revision_raise import Scale
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.membership.auto_promote import AutoPromoter
@@ -70,7 +69,7 @@ BUGS = [
     ("lost-members-return", "a superseded member stays stopped", *without("stored-successor")),
     ("lost-members-return", "tokens rise across a recovery", Starter, "_needs_raise", lambda *_: False),
     ("lost-disks", "tokens rise across a restore", Starter, "_needs_raise", lambda *_: False),
-    ("lost-disks", "tokens rise across a restore", Scale, "revision_at", lambda *_: 10**9),
+    ("lost-disks", "tokens rise across a restore", revision_raise, "target_at", lambda *_: 10**9),
     ("lost-disks", "each restore has a new incarnation", revision_raise, "new_incarnation_id", lambda *_: 7),
 ]
 

@@ -185,21 +185,56 @@ async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deplo
     assert "the clock has" in site.messages(node)
 
 
-@pytest.mark.parametrize("years", costly_except([-10, 0], [0]))
 @on_deployment
-async def test_client_follows_a_restore_after_one_with_a_fast_clock(site: Deployment, years: int) -> None:
+async def test_clock_behind_the_backup_stops_the_restore_and_the_start_until_it_is_corrected(
+    site: Deployment,
+) -> None:
     node = await found_alone(site)
     clock = site.world._sim.host(node.host).clock
-    clock.jump(years * YEAR_NS)  # before 2026, the revision counts microseconds
+    backup = await site.back_up(node)
+    clock.jump(-HOUR_NS)
+    with pytest.raises(tercet.ProgramExited, match="3,600 s behind"):
+        await rewind(site, node, "restore", backup)
+    clock.jump(HOUR_NS)
+    await rewind(site, node, "restore", backup)
+    clock.jump(-HOUR_NS)
+    await site.start(node)
+    await site.until(lambda: node.error or node.db)
+    assert "correct the clock" in str(node.error)
+    clock.jump(HOUR_NS)
+    await start(site, node)
+    assert await next_token(site, node) > TICKS.revision_at(clock.wall_ns() / 1e9 - 60)
+
+
+@on_deployment
+async def test_bump_restores_a_backup_whose_own_time_is_wrong(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    clock.jump(YEAR_NS)
+    backup = await site.back_up(node)
+    clock.jump(-YEAR_NS)
+    await site.restore(node, backup, "--bump-revision 1000000000 --mark-compacted")
+    site.lost_ids.clear()
+    await start(site, node)
+    assert await next_token(site, node) > TICKS.revision_at(clock.wall_ns() / 1e9 - 60)
+
+
+@on_deployment
+async def test_client_follows_a_restore_after_one_with_a_fast_clock(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
     async with site.connect(node) as client:
         await client.put("key", "first")
         for error_ns in (HOUR_NS, 0):
-            await rewind(site, node, "restore", await site.back_up(node))
+            backup = await site.back_up(node)
+            token = await next_token(site, node)
+            await rewind(site, node, "restore", backup)
             clock.jump(error_ns)
             await start(site, node)
             clock.jump(-error_ns)
             assert await client.get("key") == "first"
-    assert (await next_token(site, node) < ROUNDED_MIN) == (years == 0)
+            assert await next_token(site, node) > token
+    assert await next_token(site, node) < ROUNDED_MIN
 
 
 @pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
