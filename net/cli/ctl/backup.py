@@ -17,7 +17,7 @@ from typing import Final
 
 import click
 
-from ...common.portable import limit_own_file_size, lock_if_supported, require_unix
+from ...common.portable import limit_own_file_size, lock_if_supported, open_file, require_unix
 from ...common.python_command import python_command
 from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Parsed
@@ -67,7 +67,7 @@ def backup(directory: Path) -> None:
 @contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Keep out a second command, which would delete this one's unfinished file, and use its room."""
-    descriptor = os.open(directory, os.O_RDONLY)
+    descriptor = open_file(str(directory), os.O_RDONLY)
     try:
         try:
             lock_if_supported(descriptor)
