@@ -327,8 +327,7 @@ async def test_shortage_of_descriptors_opens_no_port(monkeypatch, caplog):
     member, client, *_ = local_node()
     async with member:
         monkeypatch.setattr(portable, "tcp_socket_user", failing_with(errno.EMFILE))
-        with pytest.raises(ConnectionError):
-            await trio.to_thread.run_sync(status, client, "/version", {})
+        assert await trio.to_thread.run_sync(status, client, "/version", {}) == 503
     assert "rejected a connection whose user is unknown" in caplog.text
     with pytest.raises(tercet.MemberStopped, match="Too many open files"):
         async with local_node()[0]:
