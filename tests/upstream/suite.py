@@ -206,10 +206,9 @@ def read_outcome(test: str, output: str, seconds: float) -> Outcome:
 def expected_failures(suite: str, server: str, ctl: str) -> dict[str, str]:
     """Return the reason for each test or subtest of ``suite`` that may fail with these programs."""
     kinds = tomllib.loads((HERE / "expected.toml").read_text())
+    del kinds["etcd-tools" if ctl == "tercet" else "tercet-tools"]
     if server == "etcd":
-        kinds = {"fails-on-etcd": kinds["fails-on-etcd"]}
-    elif ctl == "tercet":
-        del kinds["etcd-tools"]
+        kinds = {name: kind for name, kind in kinds.items() if name in ("fails-on-etcd", "tercet-tools")}
     return {name: reason for kind in kinds.values() for name, reason in kind.get(suite, {}).items()}
 
 

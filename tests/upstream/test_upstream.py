@@ -57,6 +57,9 @@ def test_expected_failures_depend_on_the_programs() -> None:
     assert set(suite.expected_failures("e2e", "etcd", "etcd")) == {"TestEtcdExampleConfig"}
     assert "TestCtlV2Backup" in suite.expected_failures("v2", "tercet", "etcd")
     assert suite.expected_failures("v2", "tercet", "tercet") == {}
+    assert "TestCtlV3AuthCertCN" not in suite.expected_failures("e2e", "tercet", "etcd")
+    for server in ("tercet", "etcd"):
+        assert "TestCtlV3AuthCertCN" in suite.expected_failures("e2e", server, "tercet")
 
 
 @pytest.mark.costly

@@ -14,7 +14,7 @@ from ..password_prompt import (
     read_line,
 )
 from .errors import BAD_ARGS, Failure
-from .output import write, write_error
+from .output import write
 
 _ONE_LINE: Final = "write it to standard input as one line of UTF-8 text"
 _NO_PASSWORD: Final = "for a user who has only a certificate, use 'user add --no-password'"
@@ -57,21 +57,15 @@ def new_password(user: str) -> str:
     return first
 
 
-def piped_password(user: str) -> str:
-    """Read a new password for ``--interactive=false``. Fails unless the line is exactly one word.
-
-    Enter on a terminal sets an empty password with a warning, because etcd's tests create users that way.
-    """
+def piped_password() -> str:
+    """Read a new password for ``--interactive=false``. Fails unless the line is exactly one word."""
     try:
-        line = read_line()
-        password = password_in(line)
+        password = password_in(read_line())
     except UnusablePassword as problem:
         raise Failure(BAD_ARGS, f"the password {problem}: {_ONE_LINE}") from None
-    if line == "\n" and is_terminal():
-        write_error(f"Warning: with an empty password, anyone can log in as {user}; {_NO_PASSWORD}\n")
-    elif not password:
+    if not password:
         raise Failure(BAD_ARGS, f"the password is empty: {_ONE_LINE}; {_NO_PASSWORD}")
-    elif password.split() != [password]:
+    if password.split() != [password]:
         raise Failure(
             BAD_ARGS,
             "the password has spaces or tabs, and --interactive=false takes only one word:"

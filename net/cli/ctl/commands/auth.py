@@ -230,7 +230,7 @@ def _call_auth(context: Context, method: str, **fields: Any) -> Any:
 
 
 def _read_new_password(context: Context, user: str) -> str:
-    password = new_password(user) if context.flag("interactive") else piped_password(user)
+    password = new_password(user) if context.flag("interactive") else piped_password()
     context.settings()  # a login may read the next line
     check_end_of_input()
     return password

@@ -231,11 +231,7 @@ def test_v2_user_with_an_empty_password_is_an_invalid_argument(shell: Shell) -> 
     assert outcome.status == 1
 
 
-def test_enter_on_a_terminal_sets_an_empty_password_as_etcds_tests_require(shell: Shell) -> None:
-    outcome = shell.type(b"\r", ADD)
-    assert (outcome.status, outcome.passwords) == (0, [""])
-    assert "anyone can log in as ann" in outcome.stderr
-
-
-def test_end_of_input_on_a_terminal_is_an_empty_password(shell: Shell) -> None:
-    assert_rejected(shell.type(b"\x04", ADD), "is empty")
+@pytest.mark.parametrize("command", [ADD, PASSWD])
+@pytest.mark.parametrize("keys", [b"\r", b"\x04"], ids=["Enter", "Ctrl-D"])
+def test_empty_password_on_a_terminal_is_rejected(shell: Shell, command: str, keys: bytes) -> None:
+    assert_rejected(shell.type(keys, command), "is empty")
