@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import ssl
 import sys
 from collections.abc import Callable
@@ -100,6 +101,16 @@ class TlsConnection:
             chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in objects]
         leaf = self._tls.getpeercert(binary_form=True)  # a resumed session may have no chain
         return [leaf, *chain[1:]] if leaf else []
+
+    def chain_expiry(self) -> float:
+        """Return when the first certificate of the peer's chain expires, in Unix seconds. The CA counts too.
+
+        It is infinite if this handshake has verified no chain, as in a resumed session.
+        """
+        # Only the private object has this method before Python 3.13, and only it decodes the certificates.
+        chain = self._tls._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
+        dates = (certificate.get_info()["notAfter"] for certificate in chain)
+        return min(map(ssl.cert_time_to_seconds, dates), default=math.inf)
 
     async def handshake(
         self, accept: Callable[[TlsConnection], None] | None = None, budget: WorkBudget | None = None

@@ -311,6 +311,42 @@ async def test_resumed_session_is_checked_for_revocation_again(
                 assert "revoked" in await found._log.first()
 
 
+@pytest.mark.parametrize(
+    ("leaf_days", "issuer_days", "days"), [(5, 60, 5), (60, 5, 5), (60, 60, 30)], ids=["leaf", "issuer", "CA"]
+)
+async def test_session_is_resumed_only_until_a_certificate_of_its_chain_expires(
+    authority: Authority,
+    server: TlsSettings,
+    monkeypatch: pytest.MonkeyPatch,
+    leaf_days: int,
+    issuer_days: int,
+    days: int,
+) -> None:
+    pair = authority.intermediate("issuer", days=(-1, issuer_days)).sign("alice", days=(-1, leaf_days))
+    alice = client_tls(authority, pair, max_version="TLS1.2")
+    async with port(server._replace(trusted_ca_file=authority.file)) as found:
+        context = ClientCredentials(found.world, alice).context()
+        wrap_bio = context.wrap_bio
+        start = found.world.clock.wall()
+
+        async def is_resumed(after_days: float) -> bool:
+            """Connect with the previous session. OpenSSL's clock stays, so a full handshake succeeds."""
+            monkeypatch.setattr(type(found.world.clock), "wall", lambda _: start + after_days * 86400)
+            transport = await found.world.net.connect("127.0.0.1", port_of(found.url))
+            tls = TlsConnection(transport, context, server_name="localhost")
+            connections.callback(tls.close)
+            await tls.handshake()
+            await tls.send_all(b"hello")
+            assert await tls.receive(100) == b"alice heard hello"
+            context.wrap_bio = partial(wrap_bio, session=tls._tls.session)
+            return tls._tls.session_reused
+
+        with contextlib.ExitStack() as connections:
+            assert not await is_resumed(0)
+            assert await is_resumed(days - 0.1)
+            assert not await is_resumed(days + 0.1)
+
+
 async def test_shared_port_accepts_plaintext_and_tls(authority: Authority, server: TlsSettings) -> None:
     async with port(server._replace(trusted_ca_file=authority.file), allow_plaintext=True) as found:
         alice = client_tls(authority, authority.sign("alice"))
