@@ -20,6 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 MEMBER_ISSUER: Final = "tercet members"
 #: A new certificate is also valid on a host whose clock is this far behind.
 _BACKDATING: Final = timedelta(minutes=5)
+#: Firefox and rustls reject a certificate that starts earlier.
+_EARLIEST_START: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PEM: Final = serialization.Encoding.PEM
 _USAGES: Final = (
     "digital_signature", "key_encipherment", "key_cert_sign", "crl_sign", "content_commitment",
@@ -159,7 +161,7 @@ def _unsigned_certificate(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begin - _BACKDATING)
+        .not_valid_before(max(begin - _BACKDATING, _EARLIEST_START))
         .not_valid_after(begin + timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(**{usage: usage in usages for usage in _USAGES}), critical=True)
