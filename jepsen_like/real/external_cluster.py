@@ -75,9 +75,10 @@ def parse_endpoints(text: str, *, has_tls: bool) -> tuple[str, ...]:
 
 def require_observable(plan: Plan) -> None:
     """Raise ``ValueError`` if the plan is not safe to run against an existing cluster."""
+    # This comes first and shows no URL, because a password with a comma is spread over several.
+    if any("@" in url for url in plan.endpoints):
+        raise ValueError("--endpoints: a URL must not contain a user or a password; pass --user instead")
     for url in plan.endpoints:
-        if "@" in url:  # the message omits the URL, which may have a password
-            raise ValueError("--endpoints: a URL must not contain a user or a password; pass --user instead")
         read_url(url)
     if plan.schedule or plan.lasting:
         raise ValueError("faults cannot be injected into an external cluster")

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from typing import Literal
 
 from ..common.address import read_endpoint, read_url
-from ..common.user_input import check_seconds, displayable, split_list
+from ..common.user_input import check_seconds, displayable, split_addresses
 from ..config.goflags.go_format import parse_bool
 from ..real.client_world import client_world
 from ..tls.context import ClientCredentials
@@ -207,7 +207,7 @@ def _endpoint_urls(
         if not from_environment:
             return None
         texts = [from_environment]
-    urls = list(split_list(*texts))
+    urls = list(split_addresses(*texts))
     for url in urls:
         read_endpoint(url)
     return urls

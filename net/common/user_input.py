@@ -9,13 +9,24 @@ from typing import Final, SupportsFloat
 _SEPARATOR: Final = re.compile(r"[,\n]")
 #: The patterns below take quadratic time, and a message may quote a request.
 _MESSAGE_LENGTH_MAX: Final = 8192  # Fixed: only decides what is shown.
+#: Matches a secret as ``kubectl`` prints it, also in several lines. In base64, each group of three
+#: hexadecimal digits starts with one of seven letters.
+SECRET_IN_BASE64: Final = r"(?:[MNOQRYZ][A-Za-z0-9]{3}){8}(?:[A-Za-z0-9+=\r\n]|\\[rn])*"
 #: Each matches the text before a credential as its first group, and then the credential.
 _CREDENTIALS: Final = (
-    re.compile(r"(//[^/:\s]*:)(?:\S*|[^\"'@]*)(?=@)"),  # http://name:password@host, also with spaces
-    re.compile(r"((?:^|[\s\"'=,])[\w.@+-]*:)(?!//)[^\s,]*(?=@)"),  # name:password@host
+    # An address without quotes, so its password may extend to the message's last "@".
+    re.compile(r"""(//[^/:\s]*:|(?:^|[\s"'=,])[\w.@+-]*:(?!//|\s))(?!\*\*\*@).*(?=@)""", re.DOTALL),
     re.compile(r"(-(?:password|secret|jwt-token)=|-user=[^:\s]*:).+", re.DOTALL),  # a misspelled flag
-    re.compile(r"(?<![/\w])()[0-9a-fA-F]{64}(?![/\w])"),  # a cluster's secret, but no part of a path
+    # A cluster's secret, also an incomplete one, but not a hash within a path.
+    re.compile(r"(\\[nrt]|(?<![/\w]))[0-9a-fA-F]{48,}(?!\w)"),
+    re.compile(f"(){SECRET_IN_BASE64}"),
 )
+_QUOTED: Final = re.compile(r"""(?<!\w)(["'])(?:\\.|(?!\1).)*+\1?""", re.DOTALL)
+_PASSWORD_START: Final = re.compile(r":(?!//)")
+#: These two also match a member's ``name=url``. The path of a socket may have both a colon and an "@".
+_SOCKET_FILE: Final = re.compile(r"([^=:]*=)?unixs?:/.*", re.IGNORECASE)
+_WHOLE_URL: Final = re.compile(rf"([^=:]*=)?https?://.*:[0-9]+/?|{_SOCKET_FILE.pattern}", re.IGNORECASE)
+_WHOLE_LOGIN_AND_ADDRESS: Final = re.compile(r"[^:]*:.*@[^@]*:[0-9]+")
 
 
 def split_list(*texts: str) -> tuple[str, ...]:
@@ -36,6 +47,34 @@ def split_list(*texts: str) -> tuple[str, ...]:
     return tuple(items)
 
 
+def split_addresses(*texts: str) -> tuple[str, ...]:
+    """Like ``split_list``, but also raise ``ValueError`` if a separator may be part of a password.
+
+    Otherwise, the first half of ``http://name:pass,word@host:1`` would be shown as an invalid address.
+    """
+    items = split_list(*texts)
+    last = max((n for n, item in enumerate(items) if "@" in item and not _SOCKET_FILE.match(item)), default=0)
+    first = next((n for n, item in enumerate(items[:last]) if _PASSWORD_START.search(item)), last)
+    parts = items[first : last + 1]
+    are_whole = all(map(_WHOLE_URL.fullmatch, parts)) or all(map(_WHOLE_LOGIN_AND_ADDRESS.fullmatch, parts))
+    if len(parts) > 1 and not are_whole:
+        shown = displayable(repr(",".join(items)))
+        raise ValueError(f"invalid addresses {shown}: pass the user and the password as separate settings")
+    return items
+
+
+def has_password(address: str) -> bool:
+    """Return whether an address has the form ``name:password@host``, whatever the password's characters."""
+    return bool(_PASSWORD_START.search(address.rpartition("@")[0])) and not _SOCKET_FILE.match(address)
+
+
+def mask_password(value: str) -> str:
+    """Return a value with ``***`` in place of all that may be the password of an address."""
+    before, _, after = value.rpartition("@")
+    start = _PASSWORD_START.search(before)
+    return f"{before[: start.end()]}***@{after}" if start else value
+
+
 def check_seconds(name: str, value: object) -> None:
     """Raise ``TypeError`` unless the argument ``name`` is a number, and ``ValueError`` unless it is > 0."""
     if isinstance(value, bool) or not isinstance(value, SupportsFloat):
@@ -48,6 +87,7 @@ def displayable(message: str) -> str:
     """Return a message about a user's input with credentials masked and invisible characters escaped."""
     if len(message) > _MESSAGE_LENGTH_MAX:  # cut between words, so that no half of a credential remains
         message = message[:_MESSAGE_LENGTH_MAX].rpartition(" ")[0] + " ..."
+    message = _QUOTED.sub(lambda value: mask_password(value[0]), message)
     for pattern in _CREDENTIALS:
         message = pattern.sub(r"\1***", message)
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)

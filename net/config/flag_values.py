@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from ..common.user_input import split_list
+from ..common.user_input import has_password, split_addresses, split_list
 from .feature_gates import parse_gates
 from .flag_table import PASSWORD_FLAGS, Flag, Kind
 from .goflags import parser
@@ -30,6 +30,7 @@ _ADVICE: Final = {
     Kind.DURATION: "write a duration with a unit, such as 5s or 500ms",
 }
 _LISTS: Final = (Kind.LIST, Kind.URLS, Kind.PAIRS, Kind.GATES)
+_DISCOVERY_URLS: Final = ("discovery", "discovery-proxy", "discovery-endpoints")
 
 
 def read_value(flag: Flag, text: str) -> parser.Value:
@@ -43,6 +44,10 @@ def read_value(flag: Flag, text: str) -> parser.Value:
         return parse_urls(text)
     if flag.kind is Kind.GATES:
         return parse_gates(text)
+    if flag.name in _DISCOVERY_URLS and has_password(text):  # no request would send it
+        raise ValueError("URL must not contain a password")
+    if flag.kind is Kind.PAIRS:
+        return split_addresses(text)
     if flag.kind in _LISTS:
         return split_list(text)
     if flag.kind is Kind.CHOICE and text not in flag.choices:

@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from ..common.address import PORT_MAX
-from ..common.user_input import displayable, split_list
+from ..common.user_input import displayable, has_password, split_addresses
 from .goflags.go_format import quoted
 
 _SCHEME: Final = re.compile(r"[a-zA-Z][a-zA-Z0-9+.-]*:")
@@ -26,13 +26,14 @@ _URL_LENGTH_MAX: Final = 4096  # Fixed: the longest path.
 
 def parse_urls(text: str) -> tuple[str, ...]:
     """Parse a list of URLs, sorted and without duplicates as in etcd. Raises ``ValueError``."""
-    return tuple(sorted({check_url(url) for url in split_list(text)}))
+    return tuple(sorted({check_url(url) for url in split_addresses(text)}))
 
 
 def parse_cluster(items: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
     """Return the sorted peer URLs by name, from ``name=url`` items. Raises ``ValueError``."""
     members: dict[str, list[str]] = {}
     for item in items:
+        _reject_password(item)  # without a name, the first "=" may be part of a password
         name, _, url = item.partition("=")
         members.setdefault(name, []).append(check_url(url.strip()))
     return {name: tuple(sorted(urls)) for name, urls in members.items()}
@@ -42,6 +43,7 @@ def check_url(url: str) -> str:
     """Return a URL with its scheme in lower case. Raises ``ValueError`` like etcd."""
     if len(url) > _URL_LENGTH_MAX:
         raise ValueError(f"URL must have at most {_URL_LENGTH_MAX} characters, but has {len(url)}")
+    _reject_password(url)
     try:
         _check_syntax(url)
         _check_parts(url)
@@ -50,6 +52,12 @@ def check_url(url: str) -> str:
         raise ValueError(displayable(f"{problem}{hint}")) from None
     scheme, _, rest = url.partition(":")
     return f"{scheme.lower()}:{rest}"
+
+
+def _reject_password(url: str) -> None:
+    """Raise ``ValueError`` for a password, which the member list, the log or a parse error would show."""
+    if has_password(url):
+        raise ValueError(displayable(f"parse {quoted(url)}: URL must not contain a password"))
 
 
 def _check_syntax(url: str) -> None:
@@ -62,10 +70,9 @@ def _check_syntax(url: str) -> None:
         if not _SCHEME.match(url) and _COLON_IN_FIRST_SEGMENT.match(url):
             raise ValueError("first path segment in URL cannot contain colon")
         parts = urlsplit(url)  # raises for brackets without an IPv6 address
-        if parts.password is not None:  # the member list and the log would show it
+        if parts.password is not None:  # in the URL of a socket
             raise ValueError("URL must not contain a password")
-        # With an "@" in the path, the supposed port is the start of a password that has a slash.
-        if parts.scheme in ("http", "https") and "@" not in parts.path + parts.query + parts.fragment:
+        if parts.scheme in ("http", "https"):
             _check_authority(parts.netloc.rpartition("@")[2])
     except ValueError as problem:
         raise ValueError(f"parse {quoted(url)}: {problem}") from None

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ..common.user_input import split_list
+from ..common.user_input import split_addresses, split_list
 from ..config.goflags.go_format import parse_bool, parse_duration, parse_int
 
 
@@ -53,11 +53,11 @@ duration = partial(_parsed, parse_duration, "DURATION")  # the value is in secon
 
 
 def list_callback(
-    _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
+    _context: click.Context, option: click.Parameter, texts: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Return the items of a click option that may be both repeated and comma-separated."""
     try:
-        return split_list(*texts)
+        return split_addresses(*texts) if option.name == "endpoints" else split_list(*texts)
     except ValueError as problem:
         raise click.BadParameter(str(problem)) from None
 

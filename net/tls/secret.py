@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from ..common.secret_variables import SECRET, SECRET_FILE
 from ..common.user_files import UnusableFile, open_text
+from ..common.user_input import SECRET_IN_BASE64, displayable
 from .memory_files import MemoryFiles
 from .settings import ClientTls, TlsError, TlsSettings
 
@@ -43,7 +44,11 @@ _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2F
 _VALID_FROM: Final = 0  # a host without a battery starts in 1970
 _VALID_DAYS: Final = 2_900_000  # until the year 9909
 _HEXADECIMAL: Final = re.compile(r"[0-9a-fA-F]+")
-_RESEMBLES_SECRET: Final = re.compile(r"[^/]*[0-9a-fA-F]{32}[^/]*")
+#: A secret of Tercet in base64, or 32 random bytes from another tool.
+_BASE64: Final = re.compile(rf"{SECRET_IN_BASE64}|^[A-Za-z0-9+/]{{43}}=")
+#: In a path's last part, also an incomplete secret.
+_RESEMBLES_SECRET: Final = re.compile(r"[0-9a-fA-F]{16}[^/]*\Z")
+_DECODE: Final = "looks like base64. If it is from kubectl, decode it with 'base64 -d'"
 _REMEDY: Final = (
     "Use the output of 'tercet secret'. A passphrase will not do: anyone who reaches a port could test "
     "guesses offline"
@@ -144,7 +149,9 @@ def _read(path: str) -> Secret:
     """Return the secret in a file. Raises ``TlsError``."""
     if not path:
         raise TlsError(f"{SECRET_FILE} is empty: set it to the path of the secret, or unset it")
-    source = f"the file {path} ({SECRET_FILE})"
+    is_base64 = bool(_BASE64.search(path))
+    may_be_secret = is_base64 or bool(_RESEMBLES_SECRET.search(path))
+    source = f"the file {'***' if may_be_secret else displayable(path)} ({SECRET_FILE})"
     # Errors are raised outside the ``except`` block, because their context would hold the path or the bytes.
     try:
         with open_text(path) as file:
@@ -153,8 +160,10 @@ def _read(path: str) -> Secret:
         error = f"cannot read {source}: {problem}"
     except OSError as problem:
         error = f"cannot read {source}: {problem.strerror}"
-        if _RESEMBLES_SECRET.fullmatch(path):
-            error = f"{SECRET_FILE} must be a path; for the secret itself, set {SECRET}"
+        if may_be_secret:
+            error += f". {SECRET_FILE} must be a path; for the secret itself, set {SECRET}"
+        if is_base64:
+            error += f". The value {_DECODE}"
     else:
         if len(text) <= _FILE_BYTES_MAX:
             return _parse(text, source)
@@ -174,6 +183,8 @@ def _parse(text: str, source: str) -> Secret:
         needs = f"{subject} must have {2 * SECRET_BYTES} hexadecimal digits"
         if word.startswith(("'", '"')):
             raise TlsError(f"{needs}, but starts with a quotation mark: remove the quotes")
+        if _BASE64.match(word):
+            raise TlsError(f"{needs}, but {_DECODE}. Otherwise, use the output of 'tercet secret'")
         if "/" in word and source == SECRET:
             raise TlsError(f"{needs}, but has a slash. For a path, set {SECRET_FILE}")
         if word == "export" or word.startswith(f"{SECRET}="):

@@ -82,10 +82,11 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
         _click(module, name, args[1:], f"tercet {command}")
     if command and not command.startswith("-"):
         from tercet.core.suggest import closest_match
+        from tercet.net.common.user_input import displayable
 
         suggestion = closest_match(command, COMMANDS)
         hint = f" (did you mean {suggestion}?)" if suggestion else ""
-        sys.stderr.write(f"tercet: unknown command {command!r}{hint}; see 'tercet --help'\n")
+        sys.stderr.write(f"tercet: unknown command {displayable(repr(command))}{hint}; see 'tercet --help'\n")
         sys.exit(1)
     with _importing():
         from tercet.net.cli.process import run_command_line

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ...common.user_input import displayable
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag
 from .definitions.command import Command, Program
@@ -49,13 +50,15 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
     if len(path) == 1:
         position = _first_positional(all_flags(program, path), rest)
         if position is not None:
-            raise _unknown_command(program.root, rest[position])
+            raise _unknown_command(program.root, rest[position], before=rest[:position])
     return path, rest
 
 
-def _unknown_command(root: Command, word: str) -> UnknownCommand:
-    text = f'unknown command {quoted(word)} for "{root.name}"'
+def _unknown_command(root: Command, word: str, before: Sequence[str]) -> UnknownCommand:
+    text = displayable(f'unknown command {quoted(word)} for "{root.name}"')
     similar_names = suggestions(root, word)
+    if any(argument.startswith(("--user", "--password")) for argument in before[-2:]):
+        text = f'unknown command "***" for "{root.name}"; put quotes around a password that has spaces'
     if similar_names:
         text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in similar_names)
     return UnknownCommand(text)

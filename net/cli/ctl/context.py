@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ...common.secret_variables import has_secret
-from ...common.user_input import displayable
+from ...common.user_input import displayable, mask_password, split_addresses
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
@@ -141,7 +141,7 @@ class Context:
             flag_prefix="dest-", logs_in=bool(self.text("dest-user") or self.text("dest-password"))
         )
         login = self._login(self.text("dest-user"), self.text("dest-password"), "Destination Password: ")
-        return self._make_settings((endpoint,), tls, login)
+        return self._make_settings((_without_user_info(endpoint),), tls, login)
 
     def _make_settings(
         self, endpoints: tuple[str, ...], tls: ClientTls | None, login: tuple[str, str] | None
@@ -185,6 +185,8 @@ class Context:
                 value = "********"
             elif value and flag.name == "user":
                 value, _, _password = str(value).partition(":")
+            elif flag.name == "endpoints":
+                value = mask_password(value_text(value))
             write_error(f"{variable}={value_text(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
@@ -255,7 +257,10 @@ class Context:
             )
             if discovered:
                 return discovered
-        return tuple(map(_without_user_info, self.texts("endpoints")))
+        try:
+            return read_endpoints(*self.texts("endpoints"))
+        except ValueError as problem:
+            raise Failure(BAD_ARGS, str(problem)) from None
 
     def _tls(self, *, flag_prefix: str, logs_in: bool, server_name: str = "") -> ClientTls | None:
         """Return validated TLS settings, or None for plaintext. ``flag_prefix`` is "" or "dest-"."""
@@ -307,9 +312,14 @@ class Context:
         return (name, secret) if name and secret else None
 
 
+def read_endpoints(*texts: str) -> tuple[str, ...]:
+    """Return the endpoints of comma-separated lists, without users and passwords. Raises ``ValueError``."""
+    return tuple(map(_without_user_info, split_addresses(*texts)))
+
+
 def _without_user_info(endpoint: str) -> str:
     """Remove ``name:password@``, which etcdctl ignores too, so that no output shows it."""
-    bare = re.sub(r"^(https?://|(?!unix)).*@", r"\1", endpoint)
+    bare = re.sub(r"^(https?://|(?!unixs?:)).*@", r"\1", endpoint, flags=re.DOTALL)
     if bare != endpoint:
         log("warn", "ignored the user and the password in an endpoint; pass --user", endpoint=bare)
     return bare

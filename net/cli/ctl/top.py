@@ -40,7 +40,7 @@ from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import timeout_advice, wants_token
 from tercet.net.common.address import read_endpoint, read_url
 from tercet.net.common.cluster_health import BEHIND, GATHER_SECONDS, Health, State, assess, describe_alarm
-from tercet.net.common.user_input import split_list
+from tercet.net.common.user_input import split_addresses
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.tls.settings import ClientTls
 
@@ -442,7 +442,7 @@ def top(
         tls = (
             ClientTls(cacert, cert, key) if cacert or cert or key else secret_tls(os.environ, logs_in=logs_in)
         )
-        urls = split_list(*endpoints) or ("",)
+        urls = split_addresses(*endpoints) or ("",)
         for url in filter(None, urls):
             read_endpoint(url)
     except Failure as failure:

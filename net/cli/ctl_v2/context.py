@@ -6,11 +6,9 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, cast
 
-from tercet.net.common.user_input import split_list
-
 from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Flag, Parsed, Value
-from ..ctl.context import discover_endpoints
+from ..ctl.context import discover_endpoints, read_endpoints
 from ..ctl.definitions.command import Command
 from ..ctl.errors import Failure
 from ..ctl.files import reason
@@ -150,7 +148,7 @@ class Context:
             or self._flag_or_variable("peers")
         )
         try:
-            return list(split_list(given or DEFAULT_ENDPOINTS))
+            return list(read_endpoints(given or DEFAULT_ENDPOINTS))
         except ValueError as problem:
             raise plain(str(problem)) from None
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from tercet.net.common.user_input import split_list
+from tercet.net.common.user_input import split_addresses
 
 from ...client.connect import connect
 from ...common.address import read_endpoint, read_url
@@ -57,7 +57,7 @@ class DnsConfig:
         for name, endpoints in self.datacenters.items():
             if check_label("data center", name) in KEYWORDS:
                 raise ValueError(f"{name!r} is part of the naming scheme and cannot name a data center")
-            for endpoint in split_list(endpoints) or ("",):
+            for endpoint in split_addresses(endpoints) or ("",):
                 read_endpoint(endpoint)
         remote_names = list(self.datacenters)[1:]
         for name in self.failover:

@@ -208,6 +208,7 @@ def test_stored_run_has_no_secret_and_replays_with_the_variables(member: Member,
     [
         ([f"--user=a:{PASSWORD}"], {}, "--user applies only to runs against an existing cluster"),
         ([f"--endpoints=a:{PASSWORD}@host:1"], {}, "must not contain a user or a password"),
+        ([f"--endpoints=a:{PASSWORD},b@host:1"], {}, "must not contain a user or a password"),
         (["--endpoints=host"], {}, "need http://host:port"),
         (["--endpoints=host:1", "--cacert=missing.crt"], {}, "missing.crt"),
         (["--endpoints=host:1", "--insecure-transport=maybe"], {}, "maybe"),

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import os
 import ssl
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,8 @@ from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, free_po
 
 OLD = "3f9c1b7e5a0d4c2e8b6f1a9d7c3e5b0a2d4f6e8c1b3a5d7f9e0c2b4a6d8f1e3c"
 NEW = "a17d40c9e2b85f63019ec7a4d2b6f8531c0e9a7b4d2f6185e3c9a0b7d5f2e461"
+ENCODED = base64.b64encode(f"{OLD}\n".encode()).decode()  # as kubectl prints it
+RANDOM = base64.b64encode(bytes.fromhex(OLD)).decode()  # as from ``openssl rand -base64 32``
 
 
 @pytest.fixture(autouse=True)
@@ -111,6 +115,15 @@ def test_argument_replaces_the_environment():
         ({"TERCET_SECRET": OLD, "TERCET_SECRET_FILE": "empty"}, "both TERCET_SECRET and TERCET_SECRET_FILE"),
         ({"TERCET_SECRET_FILE": ""}, "TERCET_SECRET_FILE is empty"),
         ({"TERCET_SECRET_FILE": OLD}, "must be a path"),
+        ({"TERCET_SECRET_FILE": OLD[:30]}, "must be a path"),
+        ({"TERCET_SECRET_FILE": f"/run/{OLD}"}, "must be a path"),
+        ({"TERCET_SECRET_FILE": NEW}, r"the file \*\*\* .* is empty"),
+        ({"TERCET_SECRET_FILE": ENCODED}, "must be a path.*base64"),
+        ({"TERCET_SECRET_FILE": RANDOM}, "must be a path.*base64"),
+        ({"TERCET_SECRET": ENCODED}, "base64 -d"),
+        ({"TERCET_SECRET": RANDOM}, "base64 -d"),
+        ({"TERCET_SECRET_FILE": "empty\r"}, r"cannot read the file empty\\r "),
+        ({"TERCET_SECRET_FILE": f"/{'0' * 20}/missing"}, "cannot read the file /0+/missing"),
         ({"TERCET_SECRET_FILE": "missing"}, "cannot read the file missing.*No such file"),
         ({"TERCET_SECRET_FILE": "empty"}, "the file empty .* is empty"),
         ({"TERCET_SECRET_FILE": "utf-16"}, "is not UTF-8 text"),
@@ -119,12 +132,22 @@ def test_argument_replaces_the_environment():
 )
 def test_invalid_secret_is_rejected_without_being_quoted(environment, cause):
     Path("empty").write_text("\n")
+    Path(NEW).touch()
     Path("path").write_text("/run/hunter2")
     Path("utf-16").write_text(OLD, encoding="utf-16")
     with pytest.raises(TlsError, match=cause) as raised:
         find_secret(environment)
     assert not any(part in str(raised.value) for part in (OLD[8:24], NEW[8:24], "hunter2"))
+    assert ENCODED[8:24] not in str(raised.value) and RANDOM[8:24] not in str(raised.value)
     assert raised.value.__context__ is None
+
+
+@pytest.mark.parametrize("option", ["tls", "cacert"])
+@pytest.mark.parametrize("text", [OLD, OLD[:-1], f"{OLD}\n{NEW}", ENCODED])
+def test_secret_as_the_path_of_certificates_is_not_quoted(option, text):
+    with pytest.raises((OSError, ValueError), match=r"\*\*\*") as raised:
+        tercet.connect("localhost:1", **{option: text})
+    assert not any(part in str(raised.value) for part in (OLD[8:24], NEW[8:24], ENCODED[8:24]))
 
 
 @pytest.mark.parametrize("value", [True, OLD.encode(), Path("secret")])
@@ -337,6 +360,24 @@ async def test_exported_certificate_is_a_clients_and_not_a_peers(monkeypatch):
                 await db.put("key", "value")
         with pytest.raises(OSError):
             await version_status(peer, client_tls(client_world("test"), "certs", "root"))
+
+
+def test_certificates_of_a_secret_start_with_1970():
+    # Firefox and rustls reject an earlier date, and a host without a battery would reject a later one.
+    tls = as_member(OLD)
+    chain = x509.load_pem_x509_certificates(tls.files.read(tls.cert_file) + tls.files.read("secret:ca.crt"))
+    assert [certificate.not_valid_before_utc.timestamp() for certificate in chain] == [0, 0, 0]
+
+
+async def test_export_whose_ca_starts_in_1969_still_works(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TERCET_SECRET", OLD)
+        patch.setattr("tercet.net.tls.authority._EARLIEST_START", datetime(1969, 1, 1, tzinfo=UTC))
+        export()
+    ca = await trio.Path("certs/ca.crt").read_bytes()
+    assert x509.load_pem_x509_certificate(ca).not_valid_before_utc.year == 1969
+    async with node(secret=OLD) as (_, client, _):
+        assert await version_status(client, client_tls(client_world("test"), "certs", "root")) == 200
 
 
 def test_exported_certificate_cannot_impersonate_a_member(monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.common.user_input import split_list
+from tercet.net.common.user_input import split_addresses
 from tercet.net.config.goflags.go_format import parse_uint
 from tercet.net.config.urls import check_url
 
@@ -30,7 +30,7 @@ def _urls(context: Context) -> list[str]:
     context.require(bool(context.text("peer-urls")), "member peer urls not provided")
     context.settings()  # etcdctl reports errors of the connection settings first
     try:
-        return [check_url(url) for url in split_list(context.text("peer-urls"))]
+        return [check_url(url) for url in split_addresses(context.text("peer-urls"))]
     except ValueError as error:
         raise Failure(ERROR, str(error)) from None
 

@@ -11,7 +11,7 @@ from tercet.core.data_format import UnsupportedFormat
 from tercet.core.data_paths import DataPaths
 from tercet.core.errors import CannotApply
 from tercet.core.etcd.bbolt import DamagedDatabase
-from tercet.net.common.user_input import split_list
+from tercet.net.common.user_input import split_addresses
 from tercet.net.config.urls import check_url, parse_cluster
 from tercet.net.real.client_world import client_world
 from tercet.net.startup.restore import RestoreError, RestoreOptions
@@ -50,8 +50,8 @@ def restore(context: Context) -> None:
 def _restore_options(context: Context) -> RestoreOptions:
     """Return the options that the flags select. Raise ``Failure`` for an invalid peer URL."""
     try:
-        urls = sorted(map(check_url, split_list(context.text("initial-advertise-peer-urls")) or ("",)))
-        cluster = parse_cluster(split_list(context.text("initial-cluster")))
+        urls = sorted(map(check_url, split_addresses(context.text("initial-advertise-peer-urls")) or ("",)))
+        cluster = parse_cluster(split_addresses(context.text("initial-cluster")))
     except ValueError as error:
         raise Failure(ERROR, str(error)) from None
     return RestoreOptions(
