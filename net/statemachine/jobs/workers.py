@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import blake2b
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
-from zlib import crc32
 
 from . import rates
-from .options import STEPS_MAX, storable_error
+from .options import STEPS_MAX, JobOptions, storable_error
 from .rows import JobRow, WorkerRow
 from .scheduler import Ending, Scheduler
 
@@ -95,15 +95,24 @@ def end_attempt(
         else:
             worker.count("retried")
             job.needs_space = ending is Ending.NO_SPACE
-            delay = 0.0 if ending is Ending.STOPPED else _retry_delay(scheduler, key, job.attempts, token)
+            delay = 0.0 if ending is Ending.STOPPED else _retry_delay(scheduler, key, job)
             scheduler.requeue(key, job, scheduler.now + delay)
 
 
-def _retry_delay(scheduler: Scheduler[K], key: K, attempts: int, token: int) -> float:
+def backoff_of(job: JobRow, options: JobOptions) -> float:
+    """Return the seconds from the failure of a job's last attempt to its retry.
+
+    The jitter depends only on the row, so that ``bulk`` can derive the time of the failure from the due time.
+    """
+    doubled = options.backoff * 2.0 ** min(job.attempts - 1, _DOUBLINGS_MAX)
+    digest = blake2b(b"%d %d" % (job.number, job.attempts), digest_size=4).digest()
+    jitter = int.from_bytes(digest) / 2**32 / 2
+    return min(doubled, options.max_backoff, _BACKOFF_MAX) * (1 + jitter)
+
+
+def _retry_delay(scheduler: Scheduler[K], key: K, job: JobRow) -> float:
     options = scheduler.options
-    doubled = options.backoff * 2.0 ** min(attempts - 1, _DOUBLINGS_MAX)
-    jitter = crc32(b"%d" % token) / 2**32 / 2
-    delay = min(doubled, options.max_backoff, _BACKOFF_MAX) * (1 + jitter)
+    delay = backoff_of(job, options)
     if isinstance(key, str) and key in options.periodic and key in scheduler.header.next_runs:
         return min(delay, scheduler.header.next_runs[key].due - scheduler.unix_time)
     return delay

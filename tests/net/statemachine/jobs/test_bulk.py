@@ -15,8 +15,9 @@ from tercet.core.rpc_errors import Status
 from tercet.net.statemachine.calls.requests import Calls, Request
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator.batch import Progress
-from tercet.net.statemachine.jobs import bulk
+from tercet.net.statemachine.jobs import bulk, commands
 from tercet.net.statemachine.jobs.scheduler import Ending
+from tercet.net.statemachine.jobs.table import scheduler_of
 from tercet.net.statemachine.jobs.transfer import JobFormat
 
 from tests.support.net.statemachine.harness import Harness
@@ -237,3 +238,46 @@ def test_invalid_selection_changes_nothing(arguments: dict[str, Any], message: s
 
 def test_empty_table_has_nothing_to_change() -> None:
     assert run(Harness(Queue), "retry", state="failed") == (0, 0)
+
+
+@pytest.mark.parametrize("ending", [Ending.FAILED, Ending.NO_SPACE, Ending.LOST])
+@pytest.mark.parametrize("selection", [{"state": "scheduled"}, {}], ids=["state", "all"])
+def test_only_jobs_whose_attempt_fails_meanwhile_are_spared(
+    selection: dict[str, str], ending: Ending
+) -> None:
+    leader = Harness(queue_with(backoff=600))
+    leader.call("add", list(range(6)))
+    join(leader, slots=3)
+    leader.time += 1
+    report_all(leader, ending)  # the other three jobs start
+    results = steps(leader, "delete", **selection)
+    next(results)
+    report_all(leader, ending)
+    *_, last = results
+    assert (last["changed"], list(stored(leader).jobs)) == (3, [3, 4, 5])
+
+
+def test_delay_of_a_new_job_is_not_taken_for_a_backoff() -> None:
+    leader = Harness(queue_with(backoff=2))
+    leader.call("jobs.pause")
+    leader.call("add", [1, 2, 3], "", 0, 1.9)
+    assert run(leader, "delete", state="scheduled") == (3, 3)
+
+
+def test_job_that_is_postponed_meanwhile_is_spared() -> None:
+    class Postponing(Queue, name="queue"):
+        @tercet.command
+        def postpone(self, key: int) -> None:
+            with scheduler_of(self.jobs) as scheduler:
+                scheduler.own_attempt = scheduler.rows.jobs[key].attempt
+                commands.postpone(scheduler, key, 3600)
+
+    leader = Harness(Postponing)
+    leader.call("add", [1, 2])
+    join(leader, slots=2)
+    leader.call("postpone", 1)
+    results = steps(leader, "delete", state="scheduled")
+    next(results)
+    leader.call("postpone", 2)
+    *_, last = results
+    assert (last["changed"], list(stored(leader).jobs)) == (1, [2])
