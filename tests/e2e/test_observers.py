@@ -25,8 +25,7 @@ async def test_each_view_equals_a_listing_after_the_writes_of_another_client(
             tercet.connect(cluster.members[-1].endpoint, timeout=TIMEOUT) as writer,
         ):
             views = db.views(prefix="web/")
-            instances = db.registry("web").changes()
-            assert await anext(views) == await anext(instances) == {}
+            assert await anext(views) == {}
             for number in range(12):
                 # The large values exceed the flow-control window of a watch.
                 value = str(number) * (300_000 if number == 5 else 1)
@@ -41,4 +40,3 @@ async def test_each_view_equals_a_listing_after_the_writes_of_another_client(
                 listing = (await writer.range(prefix="web/")).as_dict()
                 with trio.fail_after(TIMEOUT):
                     assert list((await anext(views)).items()) == list(listing.items())
-                    assert list((await anext(instances)).values()) == list(listing.values())

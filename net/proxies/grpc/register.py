@@ -1,7 +1,8 @@
 """Proxy registration: each proxy registers in the cluster and lists all registered proxies to its clients.
 
 The format matches etcd's proxy, so both can run side by side: ``PREFIX/ADDRESS`` holds the address and a
-name, under a lease that the proxy keeps alive.
+name, under a lease that the proxy keeps alive. As in etcd, and unlike in a ``Registry``, every key below the
+prefix counts.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.recipes.registry import Registry
+from tercet.net.client.encoding import prefix_span, reader_of
+from tercet.net.client.local_copy import DictCopy
+from tercet.net.client.observe import Observer
+from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.world import World
 
@@ -45,7 +49,7 @@ class ProxyRegistry:
 
     def __init__(self, client: RpcClient, prefix: bytes, own: rpc.Member, ttl: int) -> None:
         self._client = client
-        self._registry = Registry(client, prefix)
+        self._prefix = prefix + b"/"
         self._own = own
         self._ttl = ttl
         self.members = [own]
@@ -70,12 +74,14 @@ class ProxyRegistry:
         address = self._own.clientURLs[0]
         metadata = msgspec.json.encode(_Metadata(self._own.name)).decode()
         entry = msgspec.json.encode(_Entry(Addr=address, Metadata=metadata))
-        async with self._registry.register(address, entry, ttl=self._ttl):
+        key = self._prefix + address.encode()
+        async with Registration(self._client, key, entry, self._ttl, None, lambda status: None).hold():
             self._client.world.probe.log("info", "registered", address=address, ttl=self._ttl)
             await trio.sleep_forever()
 
     async def _watch_proxies(self) -> None:
-        async for entries in self._registry.changes():
+        copy = DictCopy(reader_of(self._prefix))
+        async for entries in Observer(self._client, prefix_span(self._prefix), copy):
             decoded = (_decode_registration(value) for _, value in sorted(entries.items()))
             members = [member for member in decoded if member is not None]
             self.members = members or [self._own]

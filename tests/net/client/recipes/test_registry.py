@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import tercet
 from tercet.core.rpc_errors import (
     PERMISSION_DENIED,
 )
+from tercet.net.client.local_copy import DictCopy
 from tercet.net.client.recipes.registry import PAUSE_SECONDS, Registration, instance_value
 
 from tests.support.net.client.recipes import (
@@ -121,3 +123,36 @@ async def test_removal_is_retried_for_one_ttl(env: RecipeEnv, failures: int) -> 
     else:
         assert (reports, len(env.client.calls)) == ([], max(1, failures))
         assert await env.other.get("web/a") is None
+
+
+@recipe_test
+async def test_other_keys_below_the_name_are_no_instances(env: RecipeEnv) -> None:
+    api = env.db.registry("api")
+    await env.db.put("api/timeout", "30")
+    async with (
+        env.db.registry("api/v2").register("b"),
+        env.db.registry("api/v2").register("http://b/"),
+        api.register("a"),
+        api.register("http://a/path"),
+        env.db.lock("api"),
+    ):
+        expected = {"a": "", "http://a/path": ""}
+        assert await api.instances() == await anext(api.changes()) == expected
+
+
+def test_copy_drops_a_key_that_is_no_longer_included() -> None:
+    def put(key: bytes, lease: int) -> Any:
+        return SimpleNamespace(kind="put", kv=SimpleNamespace(key=key, value=b"", lease=lease))
+
+    copy = DictCopy(bytes, includes=lambda row: row.lease != 0)
+    copy.apply([put(b"a", 1), put(b"b", 1), put(b"c", 0)])
+    copy.commit()
+    copy.apply([put(b"a", 0)])
+    copy.commit()
+    assert copy.state() == {b"b": b""}
+
+
+@recipe_test
+async def test_instance_that_would_belong_to_a_nested_service_is_rejected(env: RecipeEnv) -> None:
+    with pytest.raises(ValueError, match="'v2/a'"):
+        env.db.registry("api").register("v2/a")
