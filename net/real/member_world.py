@@ -19,6 +19,7 @@ from ..common import portable
 from ..common.optional_libraries import require_recent
 from ..common.response_memory import ResponseMemory
 from ..common.safeguards import Safeguard
+from ..common.user_errors import exc_info_of
 from ..config.member_config import MemberConfig
 from ..telemetry.log import LEVELS, LineWithException
 from ..telemetry.metrics import Metrics
@@ -113,10 +114,7 @@ def _warn_about_pure_python(probe: Probe) -> None:
 
 def _pass_to_logging(name: str, lines: str) -> None:
     """Log the JSON lines of member ``name``. A handler may block, so the thread of ``LogQueue`` calls it."""
-    exc_info = None
-    if isinstance(lines, LineWithException):
-        # ``logging`` would ignore a bare exception that is false, such as one with a length of 0.
-        exc_info = (type(lines.exception), lines.exception, lines.exception.__traceback__)
+    exc_info = exc_info_of(lines.exception) if isinstance(lines, LineWithException) else None
     for line in lines.split("\n")[:-1]:
         fields = json.loads(line)
         level = logging.DEBUG + 10 * LEVELS.get(fields.pop("level"), LEVELS["error"])

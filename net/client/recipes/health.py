@@ -21,6 +21,8 @@ import trio
 from tercet.core.rpc_errors import RpcError
 from tercet.net.common.address import read_url
 from tercet.net.common.tasks import in_background
+from tercet.net.common.user_errors import message_of
+from tercet.net.common.user_input import mask_password
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.http_client import HttpExchange
 from tercet.net.tls.context import ClientCredentials
@@ -158,7 +160,7 @@ def _printable_line(text: str) -> str:
 def _describe_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return str(error).strip() or type(error).__name__
+    return message_of(error).strip() or type(error).__name__
 
 
 def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], None]) -> Check:
@@ -188,14 +190,15 @@ def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], 
 
 def _parse_target(target: str, scheme: str) -> SplitResult:
     """Return the URL of a check that connects to a service. Raise ``ValueError`` if it is invalid."""
-    url = urlsplit(target)
-    if scheme in ("http", "https", "grpc", "grpcs", "tcp"):
-        has_address = url.hostname and _port(url)
-        if has_address and url.netloc.isascii() and " " not in url.netloc:
-            return url
+    with suppress(ValueError):  # its message would show the start of a password that has a slash
+        url = urlsplit(target)
+        if scheme in ("http", "https", "grpc", "grpcs", "tcp"):
+            has_address = url.hostname and _port(url)
+            if has_address and url.netloc.isascii() and " " not in url.netloc:
+                return url
     raise ValueError(
         "a check must be http[s]://HOST[:PORT]/PATH, grpc[s]://HOST:PORT[/SERVICE], tcp://HOST:PORT or "
-        f"exec:COMMAND, got {target!r}"
+        f"exec:COMMAND, got {mask_password(target)!r}"
     )
 
 

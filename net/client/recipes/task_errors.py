@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import islice
-from traceback import format_exception_only, walk_tb
+from traceback import walk_tb
 from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.net.common.user_errors import last_line_of
 from tercet.net.statemachine.errors import StateMachineError
 from tercet.net.statemachine.jobs.options import ERROR_CHARACTERS_MAX, storable_error
 
@@ -47,7 +48,7 @@ def describe_error(error: BaseException) -> str:
     """Return an error as a job stores it: the leaves of its groups, each followed by its causes."""
     parts = _leaves_and_causes(error) or [error]
     described = _most_informative(parts)
-    texts = list(dict.fromkeys("".join(format_exception_only(part)).strip() for part in described))
+    texts = list(dict.fromkeys(map(last_line_of, described)))
     if len(parts) > len(described):
         texts.append(f"and {len(parts) - len(described)} more")
     # Shorten only the longest texts, so that a long message does not displace its cause.

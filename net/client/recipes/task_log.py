@@ -18,6 +18,7 @@ import trio
 
 from tercet.net.common.task_events import ASYNCIO_CONTEXT
 from tercet.net.common.tasks import in_background
+from tercet.net.common.user_errors import exc_info_of
 from tercet.net.common.wakeup import Waker
 from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.world import Clock
@@ -101,8 +102,7 @@ class TaskLog:
         """
         if not self._limiter.try_admit("error", ErrorSource.of(error), {"task": name}):
             return
-        # ``logging`` would ignore a bare exception that is false, such as one with a length of 0.
-        exc_info = (type(error), error, error.__traceback__)
+        exc_info = exc_info_of(error)
         if attempt:
             self.write(logging.ERROR, "%s has failed in attempt %d", name, attempt, exc_info=exc_info)
         else:
@@ -111,7 +111,7 @@ class TaskLog:
     def client_error(self, name: str, error: BaseException) -> None:
         """Like ``failure``, but warn without a traceback, because outages cause such errors."""
         if self._limiter.try_admit("warn", ErrorSource.of(error), {"task": name}):
-            self.write(logging.WARNING, "%s starts again after %s", name, repr(error))
+            self.write(logging.WARNING, "%s starts again after %r", name, error)
 
     def running(self, held: LockHandle, name: str) -> AbstractContextManager[None]:
         """Return a block in which the current Trio task runs the task of ``held``, for ``expect_end``."""

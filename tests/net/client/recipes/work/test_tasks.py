@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from traceback import format_exception
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,7 +35,29 @@ from tests.support.simulated_host import run_in_world
 
 TIMEOUT = 10
 TOKEN = 70
+
+
+class ApiError(Exception):
+    """Looks unknown attributes up in a response, also the ``__notes__`` that ``traceback`` asks for."""
+
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)
+
+
+class ApiAssertion(ApiError, AssertionError):
+    """Counts as a bug, which gets a note."""
+
+
+def caused_by(cause: Exception) -> Exception:
+    error = ConnectionError("down")
+    error.__cause__ = cause
+    return error
+
+
 ERRORS: dict[str, Callable[[], Exception]] = {
+    "is declined": lambda: ApiError("declined"),
+    "has a bug": lambda: ApiAssertion("declined"),
+    "wraps": lambda: caused_by(ApiError("declined")),
     "raises": lambda: ConnectionError("down"),
     "conflicts": lambda: tercet.Conflict("taken"),
     "lacks space": lambda: rpc_error(rpc_errors.NO_SPACE.code, rpc_errors.NO_SPACE.message),
@@ -224,3 +247,20 @@ def test_exit_or_bug_takes_precedence_over_an_error_of_the_cluster() -> None:
     for error in (SystemExit(), KeyError()):
         assert first_error(BaseExceptionGroup("", [trio.Cancelled._create(), rejected, error])) is error
     assert first_error(BaseExceptionGroup("", [trio.Cancelled._create(), rejected])) is rejected
+
+
+@pytest.mark.parametrize("script", ["is declined", "has a bug", "wraps"])
+def test_error_that_traceback_cannot_format_fails_only_its_attempt(
+    monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    records: list[list[str]] = []
+    monkeypatch.setattr(TaskLog, "write", lambda *_, exc_info: records.append(format_exception(*exc_info)))
+
+    async def test(bench: Bench) -> None:
+        report = await bench.run(script)
+        assert report.ending is Ending.FAILED
+        assert "declined" in report.error
+
+    on_bench(test)
+    [lines] = records
+    assert "declined" in "".join(lines) and "in happen" in "".join(lines)
