@@ -24,7 +24,7 @@ from ..recipes.task_errors import is_misconfigured
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch
 from .config import MirrorConfig
-from .draft import PAGE_BYTES_MAX, PAGE_BYTES_MIN, Draft
+from .draft import PAGE_BYTES_MIN, Draft
 from .loading import Loading
 from .state import TableState
 
@@ -191,7 +191,7 @@ class Follower:
             self._publish(confirmed_at=sent_at)
             return
         if is_fast:
-            self._draft.page_bytes = min(2 * self._draft.page_bytes, PAGE_BYTES_MAX)
+            self._draft.grow_after(response)
         await self._loading.pause_after_restart()
 
     async def _report_if_late(self) -> None:

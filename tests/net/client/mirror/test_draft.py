@@ -115,10 +115,11 @@ async def test_response_ends_with_the_row_that_reaches_its_size(monkeypatch, pag
     monkeypatch.setattr(machine_table_keys, "PAGE_BYTES", 2000)
     table = Table()
     table.draft.page_bytes = page_bytes
-    for user in ("a" * 400, "b" * 400):  # a listing, and then changes
+    monkeypatch.setattr(machine_table_keys, "_PAGES_OF_CHANGES", 2)
+    for user, count_max in (("a" * 400, 5), ("b" * 400, 10)):  # a listing, and then changes
         table.write(rows("a", 30, user))
         counts = [len(response.values) for response in await table.catch_up()]
-        assert set(counts) == {3 if page_bytes == 1000 else 5}
+        assert set(counts) == {3 if page_bytes == 1000 else count_max}
 
 
 async def test_listing_omits_the_changes_that_a_later_page_has(monkeypatch):
@@ -133,3 +134,27 @@ async def test_listing_omits_the_changes_that_a_later_page_has(monkeypatch):
 async def test_member_that_sends_only_keys_is_not_misread():
     with pytest.raises(tercet.Unavailable, match="upgrade Tercet on the members"):
         await Table().draft.apply(rpc.TableKeysResponse(is_first_page=True))
+
+
+async def test_one_response_covers_all_changes_of_a_large_row():
+    table = Table()
+    await table.catch_up()
+    for number in range(5):
+        table.write(rows("a", 1, str(number) * table.draft.page_bytes))
+    assert len(await table.catch_up()) == 1
+
+
+async def test_draft_catches_up_with_large_rows_that_change_between_all_responses():
+    table = Table()
+    await table.catch_up()
+    for number in range(10):
+        table.write(rows("a", 3, str(number) * 200_000))
+        table.draft.grow_after(await table.fetch())
+    assert table.draft.is_exact
+
+
+def test_pages_of_a_listing_do_not_raise_the_limit_for_changes():
+    draft = Table().draft
+    for _ in range(20):
+        draft.grow_after(rpc.TableKeysResponse())
+    assert draft.page_bytes == machine_table_keys.PAGE_BYTES
