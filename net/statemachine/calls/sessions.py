@@ -39,6 +39,9 @@ COMMANDS_PER_SESSION_MAX: Final = 50_000
 #: Beyond this total of a user, the oldest results are dropped. A larger row is stored without results.
 RESULT_BYTES_MAX: Final = 64 << 20
 ROW_BYTES_MAX: Final = 2 << 20
+#: Under a small quota, stored results take at most the quota divided by this, or else the minimum.
+_QUOTA_DIVISOR: Final = 16
+_RESULT_BYTES_MIN: Final = 256 << 10
 #: Sessions of one user that expire in one second, to bound the size of an entry.
 _EXPIRED_PER_CHECK_MAX: Final = 100
 _EXPIRY_INTERVAL_SECONDS: Final = 1
@@ -89,6 +92,11 @@ class _Session:
         #: the row's highest sequence number, the row's key, and all sequence numbers in the row.
         self.result_rows: list[tuple[int, bytes, list[int]]] = []
         self.row_by_sequence: dict[int, bytes] = {}  # the key of the row with each sequence number
+
+
+def share_of_quota(quota_bytes: float) -> float:
+    """Return the bytes that one user's results may take. Nobody can delete them to free space."""
+    return max(quota_bytes / _QUOTA_DIVISOR, _RESULT_BYTES_MIN)
 
 
 def _session_id(row_key: bytes) -> int:
@@ -224,8 +232,9 @@ class Sessions:
         return self._cached_outcomes[sequence], len(data)
 
     def record(
-        self, user_name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float
-    ) -> int:
+        self, user_name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float,
+        quota_bytes: float,
+    ) -> int:  # fmt: skip
         """Store the outcomes of calls that have just run in one new row, and return its size in bytes.
 
         This also marks the session as used, and deletes the results that the client no longer needs. If the
@@ -234,6 +243,7 @@ class Sessions:
         Args:
             calls: The part of the request that contains these calls. It names the session.
             sequences: The sequence number of the call for each of the ``outcomes``.
+            quota_bytes: The leader's quota; infinity if it has none.
         """
         user = self._users[user_name]
         session = user.sessions[calls.session]
@@ -255,13 +265,16 @@ class Sessions:
         key = b"%b/%x" % (session.key, max(sequences))  # SESSION/LAST_SEQUENCE
         row = _Results(now, session.floor, sequences, outcomes)
         data = encode(row)
-        if len(data) > ROW_BYTES_MAX:
+        share = share_of_quota(quota_bytes)
+        if len(data) > min(ROW_BYTES_MAX, share):
             # Store only the sequence numbers. A retry then fails instead of running again.
             row.outcomes = None
             data = encode(row)
         self._rows.write(SESSIONS, key, data)
         self._add_to_index(session, key, row, len(data))
         self._enforce_limits(user)
+        while user.result_bytes > min(RESULT_BYTES_MAX, share):
+            self._drop_oldest_outcomes(user)
         return len(data)
 
     def _load_results(self, key: bytes) -> _Results:
@@ -303,11 +316,9 @@ class Sessions:
         self._rows.write(SESSIONS, session.key, None)
 
     def _enforce_limits(self, user: _UserSessions) -> None:
-        """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
+        """Close the oldest sessions until a user is within the limits on sessions and commands."""
         while len(user.sessions) > SESSIONS_MAX or user.command_count > COMMANDS_MAX:
             self._close_least_recently_used(user)
-        while user.result_bytes > RESULT_BYTES_MAX:
-            self._drop_oldest_outcomes(user)
 
     def _drop_oldest_outcomes(self, user: _UserSessions) -> None:
         """Remove the outcomes from the oldest of a user's rows of results that still has them."""

@@ -155,3 +155,32 @@ def test_arguments_of_a_key_have_sorted_sets_and_keep_all_other_orders() -> None
     data = arguments_to_stable_json([{"b": [2, 1], "a": Booking(tour=tour)}])
     assert data == b'[{"b":[2,1],"a":{"tour":{"TRIPS":[{"stops":[0,8]},{"stops":[1,9]}]}}}]'
     assert tour.trips == {Trip(frozenset([0, 8])), Trip(frozenset([1, 9]))}
+
+
+def test_small_quota_limits_the_outcomes_of_keys() -> None:
+    harness = Harness(Desk)
+    harness.quota_bytes = 8 << 20  # 512 KiB of outcomes
+    results = [keyed(harness, key, "report", "[200000]") for key in "abc"]
+    keyed(harness, "too large", "report", "[600000]")
+    assert [keyed(harness, key, "report", "[200000]") for key in "abc"] == [DROPPED, *results[1:]]
+    assert keyed(harness, "too large", "report", "[600000]") == DROPPED
+
+
+def test_outcomes_beyond_a_lowered_quota_give_way_without_a_new_key() -> None:
+    harness = Harness(Desk)
+    results = [keyed(harness, key, "report", "[200000]") for key in "abc"]
+    harness.quota_bytes = 8 << 20
+    harness.room = 0
+    harness.restart()
+    harness.run()
+    assert [keyed(harness, key, "report", "[200000]") for key in "abc"] == [DROPPED, *results[1:]]
+
+
+def test_small_quota_limits_the_results_of_sessions() -> None:
+    harness = Harness(Desk)
+    harness.quota_bytes = 8 << 20
+    harness.request(Calls("desk", "report", [], 7), action=Action.OPEN_SESSION)
+    sizes = [200_000, 200_000, 200_000, 600_000]
+    calls = [Calls("desk", "report", [f"[{size}]"], 7, [number], 1) for number, size in enumerate(sizes, 1)]
+    results = [harness.request(one) for one in calls]
+    assert [harness.request(one) for one in calls] == [[DROPPED], *results[1:3], [DROPPED]]
