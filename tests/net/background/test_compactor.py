@@ -9,6 +9,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.machine import ApplyResult, Command
+from tercet.core.mvcc.record import Event, make_record, make_tombstone
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.compactor import Compactor
 from tercet.net.replica.pending import Done
@@ -142,3 +143,35 @@ def test_damaged_samples_restart_the_timer() -> None:
         world.disk.write_atomic(path, world.disk.read(path)[:-1] + b"\xff")
 
     assert run_with_restarts("periodic", 600.0, uptime=400.0, starts=3, between=damage) == []
+
+
+@pytest.mark.parametrize(
+    ("writes", "compacted"),
+    [
+        ("a=1 b=1 a=1", []),
+        ("a=600 b=600 c=1 d=1", [2]),
+        ("a=600 b=600 c=600 d=1", [3]),
+        ("a=2000 b=1 a=0 c=1", [4]),  # a deletion keeps the old value
+    ],
+)
+def test_start_near_the_quota_retains_the_latest_writes(writes: str, compacted: list[int]) -> None:
+    async def body(world: World) -> list[int]:
+        member = Member(world)
+        store = member.replica.machine.store
+        for write in writes.encode().split():
+            key, size = write.split(b"=")
+            revision = store.revision + 1
+            record = make_record(key, revision, revision, 0, 1, bytes(int(size)), 0)
+            store.advance(
+                (Event(record if int(size) else make_tombstone(key, revision, 0), store.latest(key)),)
+            )
+        compactor = Compactor(world, member.replica, "/data", "periodic", HOUR)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compactor.run_near_quota, 16_000, lambda: 10_000)
+            await world.clock.sleep(1)
+            compactor.on_commit()
+            await world.clock.sleep(1)
+            nursery.cancel_scope.cancel()
+        return [revision for _, revision in member.compacted]
+
+    assert run_in_world(body) == compacted
