@@ -12,6 +12,8 @@ import trio
 from trio.testing import MockClock
 
 import tercet
+from tercet.net.client.bridges.trio_thread import TrioThread
+from tercet.net.real.world import require_real_time
 
 
 @pytest.mark.parametrize("is_member", [True, False], ids=["member", "client"])
@@ -62,3 +64,30 @@ def test_member_works_under_a_virtual_clock_of_asyncio(tmp_path: Path) -> None:
 
     with asyncio.Runner(loop_factory=lambda: Loop(selector)) as runner:
         runner.run(main())
+
+
+@pytest.fixture
+def frozen_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stop the clocks as freezegun does: it replaces the functions in each module that has them."""
+    for name in ("time.monotonic", "time.perf_counter", "trio._core._run.perf_counter"):
+        monkeypatch.setattr(name, lambda: 1000.0)
+
+
+@pytest.mark.usefixtures("frozen_time")
+def test_frozen_clock_of_trio_is_rejected() -> None:
+    async def main() -> None:
+        async with tercet.connect("127.0.0.1:1"):
+            pass
+
+    with pytest.raises(RuntimeError, match="tick=True"):
+        trio.run(main)
+
+
+@pytest.mark.usefixtures("frozen_time")
+def test_timers_of_the_background_thread_fire_while_time_is_frozen() -> None:
+    async def sleep() -> None:
+        require_real_time()
+        await trio.sleep(0.001)
+
+    with TrioThread() as thread:
+        thread.call(sleep)
