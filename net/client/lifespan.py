@@ -1,15 +1,9 @@
-"""``lifespan``: end a web server's worker when its client or member has failed for good.
-
-ASGI gives an application no way to stop its server, and uvicorn keeps serving after its lifespan has raised.
-So the worker sends itself the signal with which a service manager would stop it.
-"""
+"""``lifespan``: retry the start of a web application during an outage, and end its worker after a failure."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import signal
-import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial, wraps
@@ -18,30 +12,31 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown, Unavailable
-
 from .rpc.cluster_connector import MISMATCH_LISTENERS
+from .web_worker import LOGGER, WebWorker, is_outage
 
 P = ParamSpec("P")
 State = TypeVar("State")
 
-_LOGGER: Final = logging.getLogger("tercet.lifespan")
 _RETRY_SECONDS: Final = 1.0  # Fixed: only the pause between two attempts to start.
 
 
 def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, AbstractAsyncContextManager[State]]:
     """Decorate the lifespan function of FastAPI or Starlette, instead of ``asynccontextmanager``.
 
-    The process logs the cause and sends itself SIGTERM if a block around the ``yield`` raises an error while
-    the server runs, or if a client that the function has opened raises ``ClusterMismatch``. The server then
-    shuts down as usual, and its supervisor can start a new worker. Such a client raises that error only
-    after it has found no member of its cluster for its timeout. A restarted worker accepts the cluster that
-    it reaches first; a secret for each cluster prevents a wrong one.
-
     If the function raises ``Unavailable`` or ``OutcomeUnknown`` before its ``yield``, it runs again after a
-    second, until it succeeds or the process has received SIGINT or SIGTERM.
+    second, until it succeeds or the process has received SIGINT or SIGTERM. Under hypercorn, and after
+    gunicorn's limit of 30 s for a startup, a new worker makes the next attempt.
 
-    Both need a server that handles SIGTERM, in the main thread. Otherwise, as in a test, errors propagate.
+    The worker logs the cause and stops if any block around the ``yield`` raises an error while the server
+    runs, or if a client that the function has opened raises ``ClusterMismatch``. Its supervisor can then
+    start a new one. Tercet's own blocks also do that without this decorator. Such a client raises that error
+    only after it has found no member of its cluster for its timeout. A restarted worker accepts the cluster
+    that it reaches first; a secret for each cluster prevents a wrong one.
+
+    Both need uvicorn, hypercorn or gunicorn in the main thread. Otherwise, as with ``TestClient``, errors
+    propagate. If a test or a script awaits the server, the process gets no signal. The server then returns,
+    provided that it handles SIGTERM itself.
 
     Example::
 
@@ -56,13 +51,18 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
     @wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[State]:
         """Enter the function's blocks, and stop the worker if one of them ends the lifespan."""
-        worker = _Worker()
-        listeners = [worker.stop]
+        worker = WebWorker.current()
+        listeners: list[Callable[[Exception], None]] = [worker.stop]
         MISMATCH_LISTENERS.set(listeners)
         was_cancelled = False
         try:
             async with AsyncExitStack() as stack:
-                state = await worker.start(stack, partial(open_blocks, *args, **kwargs))
+                try:
+                    state = await _start(worker, stack, partial(open_blocks, *args, **kwargs))
+                except (asyncio.CancelledError, trio.Cancelled) as cancellation:
+                    if worker.server is not None:  # gunicorn would serve without the lifespan
+                        worker.stop(cancellation)
+                    raise
                 listeners.clear()  # a client that a task opens later may belong to another cluster
                 try:
                     yield state
@@ -80,47 +80,32 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
     return run
 
 
-class _Worker:
-    """The process that runs a lifespan in the current thread."""
-
-    def __init__(self) -> None:
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        self._has_server = is_main_thread and callable(signal.getsignal(signal.SIGTERM))
-        self._has_stopped = False
-
-    async def start(
-        self, stack: AsyncExitStack, open_blocks: Callable[[], AbstractAsyncContextManager[State]]
-    ) -> State:
-        """Enter the blocks, and retry during an outage: uvicorn stops all workers if one fails to start."""
-        if not self._has_server:
-            return await stack.enter_async_context(open_blocks())
-        sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
-        with _recording_signals() as received:
-            while True:
-                try:
-                    return await stack.enter_async_context(open_blocks())
-                except Exception as error:
-                    _, other_errors = ExceptionGroup("", [error]).split((Unavailable, OutcomeUnknown))
-                    if other_errors is not None:
-                        raise
-                    if not received:
-                        _LOGGER.warning("this worker cannot start yet, and retries: %r", error)
-                        await sleep(_RETRY_SECONDS)
-                    if signal.SIGTERM in received:
-                        # End as uvicorn does after a shutdown. The signal may be meant for this worker only.
-                        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-                        signal.raise_signal(signal.SIGTERM)
-                    if received:
-                        raise
-
-    def stop(self, cause: Exception) -> None:
-        """Request the end of the process, once. The client's thread may call this."""
-        if self._has_stopped:
-            return
-        self._has_stopped = True
-        _LOGGER.error("this worker must stop: %s", cause, exc_info=cause)
-        if self._has_server:
-            signal.raise_signal(signal.SIGTERM)
+async def _start(
+    worker: WebWorker, stack: AsyncExitStack, open_blocks: Callable[[], AbstractAsyncContextManager[State]]
+) -> State:
+    """Enter the blocks, and retry during an outage: uvicorn stops all workers if one fails to start."""
+    if worker.server is None:
+        return await stack.enter_async_context(open_blocks())
+    sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
+    with _recording_signals() as received:
+        while True:
+            try:
+                return await stack.enter_async_context(open_blocks())
+            except Exception as error:
+                if not is_outage(error):
+                    raise
+                if not received:
+                    LOGGER.warning("this worker cannot start yet, and retries: %r", error)
+                    await sleep(_RETRY_SECONDS)
+                if worker.server.is_deaf_at_start:
+                    worker.stop(error)  # its successor makes the next attempt
+                    raise
+                if signal.SIGTERM in received:
+                    # End as uvicorn does after a shutdown. The signal may be meant for this worker only.
+                    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+                    signal.raise_signal(signal.SIGTERM)
+                if received:
+                    raise
 
 
 @contextmanager

@@ -203,3 +203,46 @@ def test_disconnects_and_restarts_leave_no_lock_and_no_second_leader(tmp_path: P
     assert counts["cancelled"] > 0
     # A cancelled or failed deposit may have been applied, and a completed one must not be lost.
     assert counts["completed"] <= balance <= counts["started"]
+
+
+PLAIN_APPLICATION = """
+from contextlib import asynccontextmanager
+
+from starlette.applications import Starlette
+
+import tercet
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with tercet.connect(timeout=60) as db, db.lock("scheduler"):
+        yield
+
+
+app = Starlette(lifespan=lifespan)
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("server", ["hypercorn", "gunicorn --worker-class=asgi"])
+def test_worker_with_a_plain_lifespan_is_replaced_after_a_lost_lock(tmp_path: Path, server: str) -> None:
+    (tmp_path / "service.py").write_text(PLAIN_APPLICATION)
+    log = tmp_path / "server.log"
+    [port] = free_ports(1)
+
+    def starts() -> int:
+        return len(re.findall("Running on|ASGI server listening", log.read_text()))
+
+    with Cluster(tmp_path) as cluster, tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db:
+        variables = environment() | {"ETCDCTL_ENDPOINTS": cluster.endpoints, "PYTHONPATH": str(tmp_path)}
+        variables["HOME"] = str(tmp_path)  # for gunicorn's control socket
+        command = [sys.executable, "-m", *server.split(), f"--bind={HOST}:{port}", "service:app"]
+        process = spawn(command, log, variables)
+        try:
+            wait_until(log.read_text, lambda: starts() == 1)
+            db.delete(prefix="scheduler/")
+            wait_until(log.read_text, lambda: starts() == 2)
+            assert log.read_text().count("this worker must stop") == 1
+        finally:
+            process.terminate()
+            process.wait(TIMEOUT)

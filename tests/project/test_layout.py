@@ -33,13 +33,16 @@ NOT_DRIVERS = {
     "net/real/spans.py",
     "net/common/descriptors.py",
     "net/common/portable.py",
+    "net/common/system_clock.py",
     "net/client/bridges/asyncio_bridge.py",
     "net/client/bridges/asyncio_cancellation.py",
     "net/client/bridges/blocking_bridge.py",
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",
     "net/client/fencing.py",  # it needs the real process ID to detect a fork
-    "net/client/lifespan.py",  # it stops the program's own process
+    "net/client/lifespan.py",  # these three stop the program's own process
+    "net/client/web_server.py",
+    "net/client/web_worker.py",
     "net/real/client_world.py",
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",

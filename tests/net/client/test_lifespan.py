@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import signal
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +15,9 @@ import trio
 from trio.testing import MockClock
 
 import tercet
+from tercet.net.client import web_worker
 from tercet.net.client.rpc.identity import ClusterIdentity, OtherCluster
+from tercet.net.client.web_server import WebServer
 
 from tests.support.net.client.interruptions import disconnect, restore_snapshot, save_snapshot
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -29,8 +30,20 @@ def handlers() -> dict[int, Any]:
 
 
 @pytest.fixture
+def find_server(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Lets only ``tercet.lifespan`` act on the server in its ``return_value``."""
+    find = Mock()
+    monkeypatch.setattr(web_worker, "find_server", find)
+    monkeypatch.setattr("tercet.net.client.client.WebWorker.stopping_on_mismatch", lambda _: nullcontext())
+    return find
+
+
+@pytest.fixture
 def signals(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, handlers: dict[int, Any]
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    handlers: dict[int, Any],
+    find_server: Mock,
 ) -> list[int]:
     """The signals that would have ended pytest. ``tests/e2e/test_fastapi.py`` has real ones."""
     caplog.set_level(logging.CRITICAL, "tercet.lifespan")  # a log record would read the real time
@@ -40,6 +53,7 @@ def signals(
     recorder.getsignal = handlers.get
     recorder.signal = handlers.__setitem__
     monkeypatch.setattr("tercet.net.client.lifespan.signal", recorder)
+    find_server.return_value = WebServer(lambda: raised.append(signal.SIGTERM))
     return raised
 
 
@@ -100,18 +114,53 @@ def test_shutdown_cancellation_and_error_of_a_test_send_no_signal(signals: list[
     assert signals == []
 
 
-def test_failed_block_stops_the_process_only_from_the_main_thread(signals: list[int]) -> None:
-    with ThreadPoolExecutor() as threads:
-        threads.submit(trio.run, serve_until_failure).result()
-    assert signals == []
+def test_failed_block_stops_the_process(signals: list[int]) -> None:
     trio.run(serve_until_failure)
     assert signals == [signal.SIGTERM]
 
 
-def test_failed_block_only_raises_without_a_server(signals: list[int], handlers: dict[int, Any]) -> None:
-    handlers[signal.SIGTERM] = signal.SIG_DFL
+def test_failed_block_only_raises_without_a_server(signals: list[int], find_server: Mock) -> None:
+    find_server.return_value = None
     trio.run(serve_until_failure)
     assert signals == []
+
+
+@pytest.mark.parametrize("has_server", [True, False])
+def test_cancelled_startup_stops_a_server(signals: list[int], find_server: Mock, has_server: bool) -> None:
+    if not has_server:
+        find_server.return_value = None
+
+    @tercet.lifespan
+    async def starting() -> AsyncIterator[None]:
+        await trio.sleep_forever()
+        yield
+
+    async def main() -> None:
+        with trio.move_on_after(0):
+            async with starting():
+                pass
+
+    trio.run(main)
+    assert signals == [signal.SIGTERM] * has_server
+
+
+def test_worker_that_hears_no_stop_leaves_the_retry_to_its_successor(
+    signals: list[int], find_server: Mock
+) -> None:
+    find_server.return_value = find_server.return_value._replace(is_deaf_at_start=True)
+    start = Mock(side_effect=[tercet.Unavailable(), None])
+
+    @tercet.lifespan
+    async def starting() -> AsyncIterator[None]:
+        yield start()
+
+    async def main() -> None:
+        with pytest.raises(tercet.Unavailable):
+            async with starting():
+                pass
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert signals == [signal.SIGTERM]
 
 
 def test_single_redials_to_another_cluster_have_no_effect(signals: list[int]) -> None:
@@ -139,11 +188,16 @@ def test_single_redials_to_another_cluster_have_no_effect(signals: list[int]) ->
     ],
 )
 def test_only_a_server_repeats_its_startup_and_only_in_an_outage(
-    signals: list[int], handlers: dict[int, Any], error: Exception, has_server: bool, attempts: int
+    signals: list[int],
+    handlers: dict[int, Any],
+    find_server: Mock,
+    error: Exception,
+    has_server: bool,
+    attempts: int,
 ) -> None:
     start = Mock(side_effect=[error, error, None])
     if not has_server:
-        handlers[signal.SIGTERM] = signal.SIG_DFL
+        find_server.return_value = None
     original_handlers = dict(handlers)
 
     @tercet.lifespan
