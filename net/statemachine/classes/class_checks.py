@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, lru_cache
 from inspect import unwrap
 from numbers import Number
 from pathlib import PurePath
@@ -223,6 +223,7 @@ def _instructions_after_loads(variable: str, code: CodeType) -> Iterator[Sequenc
             yield from _instructions_after_loads(variable, nested)
 
 
+@lru_cache(256)  # several checks read each method, and all job tables have the same methods
 def _significant_instructions(code: CodeType) -> list[dis.Instruction]:
     """Return the bytecode of ``code``, without the bookkeeping between a variable and its use."""
     bookkeeping = ("EXTENDED_ARG", "PUSH_NULL")

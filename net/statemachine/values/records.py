@@ -118,6 +118,8 @@ class Record:
 
     def fields_with(self, arguments: tuple[Any, ...]) -> list[RecordField]:
         """Return the ``fields`` with type arguments filled in. As in msgspec, a missing one is ``Any``."""
+        if not self.parameters:
+            return list(self.fields)
         given = dict.fromkeys(self.parameters, Any) | dict(zip(self.parameters, arguments, strict=False))
         return [field._replace(type=substitute(field.type, given)) for field in self.fields]
 
