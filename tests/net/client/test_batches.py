@@ -16,6 +16,8 @@ from tercet.net.client import state_machines
 from tercet.net.client.batches import BatchedIterator
 from tercet.net.client.item_buffer import ItemBuffer
 
+from tests.support.plugins.tiers import costly_except
+
 COUNT = 100
 
 
@@ -153,7 +155,7 @@ def test_batch_of_a_subscription_is_bounded(
     assert batch_sizes == [40, 40, 20]
 
 
-@pytest.mark.parametrize("kind", ITERATORS)
+@pytest.mark.parametrize("kind", costly_except(ITERATORS, ["watch"]))
 def test_cancelled_steps_lose_and_repeat_nothing(kind: str) -> None:
     async def test(db: Any) -> None:
         delivered: list[int] = []

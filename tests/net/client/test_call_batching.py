@@ -283,6 +283,7 @@ async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: terce
     assert set(noted.values()) == {1}
 
 
+@pytest.mark.costly
 def test_callers_on_asyncio_join_one_batch() -> None:
     async def note(db: tercet.Client) -> None:
         for _ in range(10):

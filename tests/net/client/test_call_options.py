@@ -182,6 +182,7 @@ def test_serializable_reads_need_no_quorum() -> None:
     with_cluster(test, members=3, options=OPTIONS)
 
 
+@pytest.mark.costly
 def test_named_subscription_has_one_consumer_and_delivers_unacknowledged_events_again() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:

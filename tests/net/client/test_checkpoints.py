@@ -125,6 +125,11 @@ ITERATORS: dict[str, tuple[Row, int]] = {
     "Spread.changes": (lambda env: env.spread.changes(), 1),
 }
 ROWS = [*CALLS, *BLOCKS, *ITERATORS]
+#: One row for each kind of request. An embedded member runs them all, since it may respond without a wait.
+CONNECTED_IN_CI = {
+    "Client.put", "Client.get", "Client.call", "Client.status", "Client.health", "Client.metrics",
+    "Client.save_snapshot", "Client.lock", "Client.watch", "Client.subscribe",
+}  # fmt: skip
 
 
 def async_members() -> set[str]:
@@ -224,7 +229,14 @@ async def check_row(env: Any, row: str) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("row", "client"),
-    [(row, "embedded") for row in ROWS] + [(row, "connected") for row in ROWS if row != "Client.leadership"],
+    [
+        *((row, "embedded") for row in ROWS),
+        *(
+            pytest.param(row, "connected", marks=() if row in CONNECTED_IN_CI else pytest.mark.nightly)
+            for row in ROWS
+            if row != "Client.leadership"
+        ),
+    ],
 )
 def test_call_is_a_checkpoint_and_has_no_effect_if_cancelled(row: str, client: str) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:

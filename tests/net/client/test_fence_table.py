@@ -158,10 +158,19 @@ RETRIES = {
 }
 
 
+#: These fence a call with the same code as a leadership, and have no rows of their own.
+PLAIN_KINDS = ["lock", "semaphore", "queue item"]
+KINDS_OF_RETRIES = [
+    pytest.param([kind for kind in KINDS if kind not in PLAIN_KINDS], id="special"),
+    pytest.param(PLAIN_KINDS, id="plain", marks=pytest.mark.costly),
+]
+
+
+@pytest.mark.parametrize("kinds", KINDS_OF_RETRIES)
 @pytest.mark.parametrize("cause", RETRIES)
-def test_loss_between_the_attempts_of_a_call_fences_it(cause: str) -> None:
+def test_loss_between_the_attempts_of_a_call_fences_it(cause: str, kinds: list[str]) -> None:
     members = 3 if cause == "leader change" else 1
-    with_rounds(lambda rounds: rounds.run(RETRIES[cause], lost_and_kept(*KINDS)), members)
+    with_rounds(lambda rounds: rounds.run(RETRIES[cause], lost_and_kept(*kinds)), members)
 
 
 class DelayedEntries:

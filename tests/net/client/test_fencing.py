@@ -15,7 +15,7 @@ from tests.support.plugins.tiers import nightly_except
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", nightly_except(range(1, 16), [1, 2, 3]))
+@pytest.mark.parametrize("seed", nightly_except(range(1, 16), [1]))
 def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
     assert compete(seed).problems == []
 

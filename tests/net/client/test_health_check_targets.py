@@ -194,6 +194,7 @@ async def test_exec_check_reports_the_status_and_the_output(script: str, expecte
     assert await problem_of("exec:" + shlex.join(["sh", "-c", script])) == expected
 
 
+@pytest.mark.costly
 async def test_exec_check_bounds_its_output_and_names_a_missing_program() -> None:
     problem = await problem_of("exec:sh -c 'seq 100000; exit 1'")
     assert problem.startswith("exit status 1: 1 2 3") and problem.endswith("100000") and len(problem) < 700

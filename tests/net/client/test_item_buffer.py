@@ -202,6 +202,7 @@ def test_threads_that_share_an_iterator_get_each_item_once() -> None:
     assert sorted(chain(*shares)) == list(range(100 * BATCH))
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs interval timers")
 def test_interrupts_lose_and_repeat_no_item() -> None:
     delivered: list[int] = []
@@ -243,6 +244,7 @@ def fork_with_received_items() -> None:
         assert os.wait()[1] == 0
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_forked_child_gets_no_item_of_its_parent() -> None:
     program = f"import runpy; runpy.run_path({__file__!r})['fork_with_received_items']()"

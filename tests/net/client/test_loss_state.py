@@ -16,6 +16,9 @@ import tercet
 from tercet.net.client.rpc.lease import LeaseCalls
 from tercet.sim.world.host import CURRENT_PROCESS
 
+from tests.support.net.pairs import diagonal
+from tests.support.plugins.tiers import nightly_except
+
 #: Seconds; long, so that no expiry explains the loss of a key.
 TTL = 60
 RECIPES: dict[str, Callable[[Any], Any]] = {
@@ -49,8 +52,9 @@ def evict_and_notice(held: tercet.LockHandle) -> None:
         held.check()
 
 
-@pytest.mark.parametrize("recipe", RECIPES)
-@pytest.mark.parametrize("client", ["trio", "asyncio", "sync"])
+@pytest.mark.parametrize(
+    ("client", "recipe"), diagonal(["trio", "asyncio", "sync"], RECIPES, others=pytest.mark.nightly)
+)
 def test_thread_notices_a_deleted_key(recipe: str, client: str) -> None:
     async def hold() -> None:
         to_thread: Any = trio.to_thread if client == "trio" else anyio.to_thread
@@ -110,8 +114,8 @@ def test_cleanup_after_an_outer_cancellation_notices_a_deleted_key() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("recipe", [*RECIPES, "lease"])
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("recipe", nightly_except([*RECIPES, "lease"], ["lock"]))
 def test_thread_keeps_its_lease_after_an_outer_cancellation(recipe: str, backend: str) -> None:
     enter = RECIPES.get(recipe, lambda db: db.lease(ttl=TTL))
     observed_losses = []

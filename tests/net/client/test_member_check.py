@@ -23,7 +23,7 @@ from tercet.net.world import CURRENT_WORLD
 from tercet.sim.faults.operator import LOGIN, call_unary
 
 from tests.support.net.membership import enable_auth
-from tests.support.plugins.tiers import costly_except
+from tests.support.plugins.tiers import costly_except, nightly
 
 TIMEOUT = 2.0
 
@@ -285,7 +285,7 @@ def test_flood_of_abandoned_calls_on_a_healthy_member_causes_few_checks_and_no_m
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("delay", [0.3 * TIMEOUT, 0.9 * TIMEOUT])
+@pytest.mark.parametrize("delay", [nightly(0.3 * TIMEOUT), 0.9 * TIMEOUT])
 def test_client_stays_and_stops_dialing_if_all_members_are_slow(run: Run, delay: float) -> None:
     async def test(setting: Setting) -> None:
         read_index = Requests.read_index
@@ -304,7 +304,7 @@ def test_client_stays_and_stops_dialing_if_all_members_are_slow(run: Run, delay:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("has_one_endpoint", [False, True])
+@pytest.mark.parametrize("has_one_endpoint", [False, nightly(True)])
 def test_client_stays_and_dials_rarely_while_no_endpoint_serves(run: Run, has_one_endpoint: bool) -> None:
     async def test(setting: Setting) -> None:
         names = setting.names[:1] if has_one_endpoint else setting.names[:2]
@@ -388,7 +388,7 @@ def test_watch_with_a_busy_reader_survives_a_compaction_and_a_move(run: Run, is_
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("waiter", [wait_for_event, wait_for_ring])
+@pytest.mark.parametrize("waiter", [wait_for_event, nightly(wait_for_ring)])
 def test_proxy_leaves_a_frozen_member(run: Run, waiter: Callable[[tercet.Client], Awaitable[None]]) -> None:
     async def test(setting: Setting) -> None:
         config = ProxyConfig(
@@ -409,7 +409,7 @@ def test_proxy_leaves_a_frozen_member(run: Run, waiter: Callable[[tercet.Client]
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("fault", ["no-appends", "pause"])
+@pytest.mark.parametrize("fault", ["no-appends", nightly("pause")])
 def test_client_redials_a_balancer_that_has_chosen_the_same_member(run: Run, fault: str) -> None:
     async def test(setting: Setting) -> None:
         backends = [setting.names[0], *setting.names]
@@ -449,7 +449,7 @@ def test_idle_long_poll_queries_the_leader_only_while_a_check_is_late(run: Run) 
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("waiter", [wait_for_event, wait_for_ring])
+@pytest.mark.parametrize("waiter", [nightly(wait_for_event), wait_for_ring])
 def test_clients_of_a_frozen_member_spread_over_the_others(
     run: Run, waiter: Callable[[tercet.Client], Awaitable[None]]
 ) -> None:

@@ -15,6 +15,8 @@ from tercet.net.client.rpc.values import WatchBatch
 from tercet.net.client.rpc.watch import Watch
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.pairs import diagonal
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -64,8 +66,9 @@ async def work(done: list[int], count: int, db: tercet.Client) -> None:
             nursery.start_soon(take_jobs)
 
 
-@pytest.mark.parametrize("clients", [1, WORKERS])
-@pytest.mark.parametrize("has_backlog", [True, False])
+@pytest.mark.parametrize(
+    ("has_backlog", "clients"), diagonal([False, True], [1, WORKERS], others=pytest.mark.nightly)
+)
 def test_job_takes_few_requests(requests: list[str], clients: int, has_backlog: bool) -> None:
     jobs = range(40)
 
@@ -206,7 +209,7 @@ def test_idle_workers_of_one_client_share_a_watch(requests: list[str]) -> None:
     with_cluster(test)
 
 
-@pytest.mark.parametrize("size", [1, 3, 10])
+@pytest.mark.parametrize("size", [1, nightly(3), 10])
 def test_release_does_not_wake_all_waiters(requests: list[str], batches: list[WatchBatch], size: int) -> None:
     """Every third waiter gives up before it acquires."""
     waiters = 60

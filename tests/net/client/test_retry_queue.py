@@ -11,6 +11,7 @@ import trio
 import tercet
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -29,7 +30,7 @@ class Counter:
         await trio.sleep(self.seconds)
 
 
-@pytest.mark.parametrize(("clients", "has_own_keys"), [(1, False), (1, True), (5, False)])
+@pytest.mark.parametrize(("clients", "has_own_keys"), [nightly(1, False), (1, True), (5, False)])
 def test_transaction_in_a_backlog_takes_few_attempts(clients: int, has_own_keys: bool) -> None:
     async def test(env: ClusterEnv) -> None:
         counter = Counter()

@@ -19,6 +19,8 @@ from tercet.net.server.machines.router import Router
 from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.pairs import diagonal
+from tests.support.plugins.tiers import nightly, nightly_except
 
 
 @dataclass
@@ -184,10 +186,15 @@ REPEATABLE_CALLS: dict[str, Callable[[tercet.Client], Awaitable[object]]] = {
 }
 
 
+#: A timeout, and the delay of the responses.
+TIMINGS = [(1, 0.43), (1, 0.55), (1, 0.95), (5, 4.5)]
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize("call", REPEATABLE_CALLS)
-@pytest.mark.parametrize(("timeout", "delay"), [(1, 0.43), (1, 0.55), (1, 0.95), (5, 4.5)])
-def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: float, delay: float) -> None:
+@pytest.mark.parametrize(("timing", "call"), diagonal(TIMINGS, REPEATABLE_CALLS, others=pytest.mark.nightly))
+def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timing: tuple[float, float]) -> None:
+    timeout, delay = timing
+
     async def test(clients: Clients) -> None:
         await clients.db.call(Bell.ring)
         clients.delay_responses(delay)
@@ -198,7 +205,7 @@ def test_early_retry_keeps_a_response_that_arrives_in_time(call: str, timeout: f
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("call", ["command", "keyed command", "command by name"])
+@pytest.mark.parametrize("call", ["command", "keyed command", nightly("command by name")])
 def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call: str) -> None:
     async def test(clients: Clients) -> None:
         sim = clients.env.sim
@@ -220,7 +227,7 @@ def test_commands_leave_a_member_that_cannot_reach_its_leader_and_run_once(call:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("call", REPEATABLE_CALLS)
+@pytest.mark.parametrize("call", nightly_except(REPEATABLE_CALLS, ["get", "command", "command by name"]))
 def test_call_leaves_a_silent_member_after_its_deadline_was_postponed(call: str) -> None:
     async def test(clients: Clients) -> None:
         await clients.db.call(Bell.ring)

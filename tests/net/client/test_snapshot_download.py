@@ -19,6 +19,7 @@ from tercet.net.server.services import snapshots
 
 from tests.support.net.client.interruptions import MemoryFile
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.pairs import diagonal
 
 pytestmark = pytest.mark.costly
 
@@ -186,8 +187,10 @@ def test_save_works_with_auth_and_an_alarm_after_a_compacted_deletion(alarm: rpc
     with_cluster(test, expects=["corruption alarm"] if alarm == rpc.CORRUPT else [])
 
 
-@pytest.mark.parametrize("allow_stale", [False, True])
-@pytest.mark.parametrize("fault", ["down", "paused", "paused midway", "hung disk"])
+@pytest.mark.parametrize(
+    ("fault", "allow_stale"),
+    diagonal(["down", "paused", "paused midway", "hung disk"], [False, True], others=pytest.mark.nightly),
+)
 def test_every_wait_ends(fault: str, allow_stale: bool) -> None:
     async def test(env: ClusterEnv) -> None:
         link = env.sim.network.links(["n1"], ["app"])[0]

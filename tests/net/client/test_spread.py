@@ -21,6 +21,7 @@ from tests.support.net.client.interruptions import restore_snapshot, save_snapsh
 from tests.support.net.client.spread import KEYS, PREFIX, Tasks, open_nodes, until
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.membership import enable_auth
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -287,7 +288,7 @@ class Service(Tasks):
             self.stopped.append(name)
 
 
-@pytest.mark.parametrize(("end", "seconds"), [("stop", 0.5), ("leave", 0.5), ("kill", 7)])
+@pytest.mark.parametrize(("end", "seconds"), [("stop", 0.5), nightly("leave", 0.5), ("kill", 7)])
 @tercet.simulate(faults="none", seeds=1)
 async def test_keys_of_the_raft_leader_move_in_time(
     world: tercet.SimulatedWorld, end: str, seconds: float

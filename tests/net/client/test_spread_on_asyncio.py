@@ -17,6 +17,7 @@ import tercet
 from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 
 from tests.support.net.client.spread import until
+from tests.support.net.pairs import diagonal
 
 pytestmark = pytest.mark.costly
 
@@ -46,8 +47,10 @@ async def in_a_group(work: Any) -> None:
         group.create_task(work())
 
 
-@pytest.mark.parametrize("call", [directly, in_a_group])
-@pytest.mark.parametrize("drops_cancellation", [False, True])
+@pytest.mark.parametrize(
+    ("drops_cancellation", "call"),
+    diagonal([False, True], [directly, in_a_group], others=pytest.mark.nightly),
+)
 def test_cleanup_can_outlast_the_ttl(call: Any, drops_cancellation: bool) -> None:
     async def work(db: tercet.Client, held: tercet.LockHandle) -> None:
         if drops_cancellation:

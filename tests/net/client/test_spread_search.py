@@ -14,7 +14,7 @@ from hypothesis import settings
 import tercet
 from tercet.net.client.recipes.spread import participant as spread
 
-pytestmark = pytest.mark.costly
+pytestmark = pytest.mark.nightly
 
 KEYS = ["a", "b", "c"]
 PEERS = {name: name for name in ("c1", "c2", "c3")}
@@ -86,26 +86,24 @@ async def check_promises(world: tercet.SimulatedWorld, *, is_embedded: bool = Fa
         assert tokens == sorted(tokens), f"the fenced writes to {key} interleave"
 
 
-def search(*, is_embedded: bool = False, seeds: int | None = None) -> None:
+def search(*, is_embedded: bool = False) -> None:
     @settings(settings.get_profile("default"), database=None)
-    @tercet.simulate(members=0 if is_embedded else 3, seeds=seeds)
+    @tercet.simulate(members=0 if is_embedded else 3)
     async def promises(world: tercet.SimulatedWorld) -> None:
         await check_promises(world, is_embedded=is_embedded)
 
     promises()
 
 
-@pytest.mark.parametrize("seeds", [2, pytest.param(None, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("is_embedded", [False, True], ids=["connected", "embedded"])
-def test_promises_hold_under_faults(is_embedded: bool, seeds: int | None) -> None:
-    search(is_embedded=is_embedded, seeds=seeds)
+def test_promises_hold_under_faults(is_embedded: bool) -> None:
+    search(is_embedded=is_embedded)
 
 
 class Found(KeyboardInterrupt):
     """Ends a search at its first failure, before it shrinks that."""
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("bug", BUGS)
 def test_default_search_finds_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     run = tercet.SimulatedWorld.run

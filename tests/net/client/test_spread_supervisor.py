@@ -14,6 +14,7 @@ from tercet.net.client.recipes.spread import table_view
 
 from tests.support.net.client.spread import Tasks, open_nodes, until
 from tests.support.net.client.spread_table import Jobs
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -48,7 +49,7 @@ def run(scenario: Scenario, setup: str = "trio-connected", *, rows: int = 0) -> 
     assert (tasks.overlaps, tasks.running) == ([], [])
 
 
-@pytest.mark.parametrize("seconds_to_fail", [0, 5])
+@pytest.mark.parametrize("seconds_to_fail", [nightly(0), 5])
 def test_rows_leave_a_node_on_which_they_fail(seconds_to_fail: int) -> None:
     async def fail(key: int, held: tercet.LockHandle) -> None:
         await anyio.sleep(seconds_to_fail)

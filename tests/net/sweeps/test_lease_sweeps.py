@@ -66,13 +66,14 @@ async def grant_with_keys(env: SweepEnv, ttl: int) -> float:
     return deadline
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("members", "disturb"),
     [
         (1, crash_leader),
-        costly(1, pause_leader),
-        costly(3, change_leader),
-        costly(3, partition_leader),
+        (3, partition_leader),
+        nightly(1, pause_leader),
+        nightly(3, change_leader),
         nightly(3, crash_leader),
         nightly(3, pause_leader),
     ],
@@ -99,7 +100,7 @@ def test_lease_lasts_for_its_ttl_after_a_renewal_and_then_expires(
     sweep_cluster(script, steps_min=2, members=members, **(CHECKPOINTS if has_checkpoints else {}))
 
 
-@pytest.mark.parametrize(("members", "then"), [(1, None), (1, crash_leader), nightly(3, change_leader)])
+@pytest.mark.parametrize(("members", "then"), [(1, None), costly(1, crash_leader), nightly(3, change_leader)])
 def test_renewal_that_races_with_a_checkpoint_or_the_expiry_counts_if_acknowledged(
     members: int, then: Disturbance | None
 ) -> None:
@@ -128,6 +129,7 @@ def test_renewal_that_races_with_a_checkpoint_or_the_expiry_counts_if_acknowledg
     sweep_cluster(script, steps_min=6, members=members, **CHECKPOINTS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("members", "disturb"), [(1, crash_leader), nightly(3, change_leader), nightly(3, crash_leader)]
 )
@@ -152,9 +154,10 @@ async def revoke(env: SweepEnv) -> None:
         await env.rpc.lease_revoke(ID)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("members", "disturb"),
-    [(1, crash_leader), costly(1, revoke), costly(1, lose_response), nightly(3, crash_leader)],
+    [(1, crash_leader), (1, revoke), nightly(1, lose_response), nightly(3, crash_leader)],
 )
 def test_grant_attachment_and_revocation_are_atomic_and_durable(members: int, disturb: Disturbance) -> None:
     #: After each call: the keys of the lease, or None if it does not exist, and all keys.
@@ -207,12 +210,15 @@ async def delay_and_partition(env: SweepEnv) -> None:
     await partition_client(env)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "disturb",
     [
         delay_and_partition,
-        *map(costly, [lose_response, crash_leader, cancel, pause_client]),
-        *map(nightly, [lose_request, partition_client, pause_leader]),
+        lose_response,
+        cancel,
+        pause_client,
+        *map(nightly, [crash_leader, lose_request, partition_client, pause_leader]),
     ],
 )
 def test_block_relies_on_its_lease_only_while_the_cluster_has_it(disturb: Disturbance) -> None:

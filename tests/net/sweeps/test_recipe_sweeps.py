@@ -90,13 +90,17 @@ async def compact(env: SweepEnv) -> None:
     await env.rpc.compact(await env.db.put("other", "", held=UNFENCED), physical=True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("recipe", "disturb"),
     [
-        *(("lock", disturb) for disturb in (retry_late, cancel)),
-        *(costly("lock", disturb) for disturb in (partition_client, pause_client, crash_leader)),
-        *(nightly("lock", disturb) for disturb in (lose_request, crash_client)),
-        *(costly(recipe, retry_late) for recipe in ("election", "semaphore")),
+        *(("lock", disturb) for disturb in (retry_late, cancel, pause_client)),
+        *(
+            nightly("lock", disturb)
+            for disturb in (lose_request, crash_leader, crash_client, partition_client)
+        ),
+        ("semaphore", retry_late),
+        nightly("election", retry_late),
         *(
             nightly(recipe, disturb)
             for recipe in ("election", "semaphore", "job")
@@ -182,11 +186,16 @@ async def check_wake_up(
         await woken.wait()
 
 
-AFTER_ENABLING = [None, costly(compact)]
-
-
-@pytest.mark.parametrize("recipe", BLOCKS)
-@pytest.mark.parametrize("then", AFTER_ENABLING)
+@pytest.mark.parametrize(
+    ("then", "recipe"),
+    [
+        *((None, recipe) for recipe in ("lock", "job")),
+        *(costly(compact, recipe) for recipe in ("lock", "semaphore", "job")),
+        costly(None, "election"),
+        nightly(None, "semaphore"),
+        nightly(compact, "election"),
+    ],
+)
 def test_release_wakes_the_waiter(recipe: str, then: Disturbance | None) -> None:
     async def script(env: SweepEnv) -> None:
         released = trio.Event()
@@ -247,8 +256,8 @@ WAITS: dict[str, tuple[Program, Program]] = {
 }
 
 
-@pytest.mark.parametrize("recipe", WAITS)
-@pytest.mark.parametrize("then", AFTER_ENABLING)
+@pytest.mark.parametrize("recipe", costly_except(WAITS, ["queue", "views"]))
+@pytest.mark.parametrize("then", [None, costly(compact)])
 def test_arrival_wakes_the_waiter(recipe: str, then: Disturbance | None) -> None:
     wait, arrive = WAITS[recipe]
 
@@ -315,13 +324,10 @@ def test_holder_whose_key_is_taken_stops_and_cannot_write(recipe: str, how: str,
     sweep_cluster(script, steps_min=6)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "disturb",
-    [
-        lose_response,
-        *map(costly, [retry_late, let_others_run, cancel, pause_client]),
-        *map(nightly, [lose_request, crash_leader, crash_client, partition_client]),
-    ],
+    nightly_except([*DISTURBANCES, lose_response, let_others_run], [retry_late, cancel, pause_client]),
 )
 def test_queue_delivers_each_job_until_one_worker_has_finished_it(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
@@ -366,9 +372,7 @@ def test_queue_delivers_each_job_until_one_worker_has_finished_it(disturb: Distu
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    "disturb", nightly_except([*DISTURBANCES, let_others_run], [retry_late, cancel, let_others_run])
-)
+@pytest.mark.parametrize("disturb", nightly_except([*DISTURBANCES, let_others_run], [retry_late, cancel]))
 def test_parties_of_a_barrier_enter_and_leave_together(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
         rounds: dict[str, int] = {}
@@ -412,7 +416,7 @@ async def delete_entries(env: SweepEnv) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     "disturb",
-    nightly_except([*DISTURBANCES, delete_entries], [retry_late, cancel, pause_client, delete_entries]),
+    nightly_except([*DISTURBANCES, delete_entries], [retry_late, cancel, delete_entries]),
 )
 def test_instance_is_registered_exactly_while_its_block_runs(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
@@ -435,7 +439,7 @@ def test_instance_is_registered_exactly_while_its_block_runs(disturb: Disturbanc
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("also", [None, lose_response, nightly(crash_leader)])
+@pytest.mark.parametrize("also", [None, *map(nightly, [lose_response, crash_leader])])
 def test_instance_is_registered_only_while_its_check_passes(also: Disturbance | None) -> None:
     async def script(env: SweepEnv) -> None:
         problems: list[str] = []
@@ -553,7 +557,7 @@ def test_named_subscription_delivers_each_event_until_it_is_acknowledged(disturb
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("disturb", nightly_except(DISTURBANCES, [retry_late, partition_client]))
+@pytest.mark.parametrize("disturb", nightly_except(DISTURBANCES, [retry_late]))
 def test_spread_runs_each_key_on_one_node(disturb: Disturbance, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL", "tercet.spread")  # a log record would read the real clock
 
@@ -607,7 +611,7 @@ async def competing_transaction(env: SweepEnv) -> None:
 
 
 @pytest.mark.parametrize(
-    "disturb", costly_except([*TRANSIENT, competing_transaction], [retry_late, competing_transaction])
+    "disturb", costly_except([*TRANSIENT, competing_transaction], [competing_transaction])
 )
 def test_write_is_applied_once_if_acknowledged_and_otherwise_at_most_once(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:

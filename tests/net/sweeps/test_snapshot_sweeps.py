@@ -54,7 +54,7 @@ async def contents(client: RpcClient) -> object:
     return now.header.revision, now.kvs, past.kvs, await client.leases()
 
 
-@pytest.mark.parametrize("operation", ["sync", costly("disk"), costly("disk-error")])
+@pytest.mark.parametrize("operation", ["sync", nightly("disk"), costly("disk-error")])
 def test_member_that_saves_its_state_and_truncates_its_log_loses_no_write(operation: str) -> None:
     async def script(env: SweepEnv) -> None:
         acknowledged = 0
@@ -118,9 +118,7 @@ async def write_and_compact(env: SweepEnv) -> None:
     "disturb",
     [
         crash_follower,
-        lose_stream,
-        write_and_compact,
-        *map(nightly, [kill_follower, crash_leader, change_leader]),
+        *map(nightly, [lose_stream, write_and_compact, kill_follower, crash_leader, change_leader]),
     ],
 )
 def test_follower_catches_up_through_a_snapshot(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
+from itertools import product
 from typing import NamedTuple
 
 import pytest
@@ -163,9 +164,15 @@ def sweep_writer(
     sweep(run, steps_min=steps_min)
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
-@pytest.mark.parametrize("operation", ["disk", "sync", "disk-error"])
-@pytest.mark.parametrize("seed", [0, costly(1), *map(nightly, range(2, 4))])
+@pytest.mark.parametrize(
+    ("operation", "script"),
+    [
+        *product(["disk", "sync"], SCRIPTS),
+        ("disk-error", "append"),
+        *(costly("disk-error", script) for script in ("release", "restart")),
+    ],
+)
+@pytest.mark.parametrize("seed", nightly_except(range(4), [0]))
 def test_power_cut_or_disk_error(script: str, operation: str, seed: int) -> None:
     async def main(writer: Writer, step: Step) -> None:
         with step.armed(writer.host, operation):
@@ -175,8 +182,16 @@ def test_power_cut_or_disk_error(script: str, operation: str, seed: int) -> None
     sweep_writer(main, script, seed, steps_min=8)
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
-@pytest.mark.parametrize("how", ["kill", "cancel"])
+@pytest.mark.parametrize(
+    ("how", "script"),
+    [
+        *((how, "append") for how in ("kill", "cancel")),
+        costly("kill", "release"),
+        costly("cancel", "restart"),
+        nightly("kill", "restart"),
+        nightly("cancel", "release"),
+    ],
+)
 def test_stop_that_leaves_unsynced_writes(script: str, how: str) -> None:
     async def main(writer: Writer, step: Step) -> None:
         async def stop() -> None:
@@ -194,7 +209,7 @@ def test_stop_that_leaves_unsynced_writes(script: str, how: str) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("script", nightly_except(SCRIPTS, ["append"]))
-@pytest.mark.parametrize("operation", ["disk", "disk-error"])
+@pytest.mark.parametrize("operation", ["disk", nightly("disk-error")])
 def test_second_fault_during_the_recovery_of_a_torn_write(script: str, operation: str) -> None:
     torn_bytes = []
 

@@ -28,7 +28,7 @@ from tests.support.net.disturbances import (
     partition_leader,
     sweep_cluster,
 )
-from tests.support.plugins.tiers import costly, nightly
+from tests.support.plugins.tiers import nightly
 
 #: Small limits, so that a few small writes need fragments and make a watcher lag.
 OPTIONS: dict[str, Any] = {
@@ -157,21 +157,31 @@ async def follow(disturb: Disturbance, start: int, compacts: bool, env: SweepEnv
         await env.wait_exited("client")
 
 
-@pytest.mark.parametrize("start", [0, 3])
+@pytest.mark.costly
 @pytest.mark.parametrize(
-    "disturb", [lose_request, costly(cancel), costly(crash_leader), nightly(lose_response)]
+    ("disturb", "start"),
+    [
+        (lose_request, 3),
+        (cancel, 3),
+        (crash_leader, 0),
+        nightly(lose_request, 0),
+        nightly(cancel, 0),
+        nightly(crash_leader, 3),
+        *(nightly(lose_response, start) for start in (0, 3)),
+    ],
 )
 def test_client_resumes_without_a_gap_or_a_repetition(disturb: Disturbance, start: int) -> None:
     sweep_cluster(partial(follow, disturb, start, False), steps_min=8, **OPTIONS)
 
 
-@pytest.mark.parametrize("start", [0, costly(3)])
+@pytest.mark.costly
+@pytest.mark.parametrize("start", [0, nightly(3)])
 def test_compaction_ends_a_resumed_watch_only_if_it_has_missed_a_revision(start: int) -> None:
     sweep_cluster(partial(follow, lose_request, start, True), steps_min=8, **OPTIONS)
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("disturb", [lose_request, nightly(crash_leader), nightly(partition_leader)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("disturb", [lose_request, crash_leader, partition_leader])
 def test_client_resumes_on_a_member_that_lags(disturb: Disturbance) -> None:
     async def script(env: SweepEnv) -> None:
         env.sim.network.links([env.leader], env.followers)[0].extra_latency = 300_000_000
@@ -180,6 +190,7 @@ def test_client_resumes_on_a_member_that_lags(disturb: Disturbance) -> None:
     sweep_cluster(script, steps_min=8, members=3, **OPTIONS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("since", [None, 2])
 def test_cancelled_iteration_of_the_public_watch_loses_no_event(since: int | None) -> None:
     async def script(env: SweepEnv) -> None:
@@ -284,15 +295,15 @@ def selected_by(request: rpc.WatchCreateRequest, created_at: int) -> list[Change
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("action", "is_slow", "hub_limit"),
     [
-        ("create", True, None),
-        *(costly(action, is_slow, None) for action in ("cancel", "compact") for is_slow in (False, True)),
-        costly("create", False, None),
-        costly("write", True, "_QUEUED_BYTES"),
-        costly("write", False, "_MANY_EVENTS"),
-        costly("write", False, "_MAX_DELIVERIES"),
+        *((action, True, None) for action in ("create", "cancel", "compact")),
+        *(nightly(action, False, None) for action in ("create", "cancel", "compact")),
+        ("write", True, "_QUEUED_BYTES"),
+        ("write", False, "_MANY_EVENTS"),
+        ("write", False, "_MAX_DELIVERIES"),
     ],
 )
 def test_server_keeps_the_watches_of_a_stream_complete_during_a_competing_call(

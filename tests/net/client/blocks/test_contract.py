@@ -5,6 +5,7 @@ checks. To check a new block, add it to ``BLOCKS``. To check another way to canc
 
 To save time, the runtimes of one library divide the points of a block among themselves. With
 ``EVERY_POINT=1``, which ``python -m tests.tools test-blocks`` sets, each of them takes all points.
+CI runs all points of each block on Trio, but for most blocks only a part of them through the bridges.
 """
 
 from __future__ import annotations
@@ -125,8 +126,8 @@ BLOCKS = {
 }
 
 
-#: The blocks of the basic tier.
-_CHEAP_BLOCKS = {"client", "lock", "client_and_lock"}
+#: CI runs these on every runtime. The bridges treat the other blocks like one of them.
+_TYPICAL_BLOCKS = {"client", "lock", "client_and_lock", "watch"}
 _LEASED_BLOCKS = [name for name, block in BLOCKS.items() if block.on_loss]
 
 
@@ -153,19 +154,29 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work, "PAUSE_SECONDS", 0.001)
 
 
-def for_each(blocks: Iterable[str], runtimes: Iterable[str]) -> pytest.MarkDecorator:
-    """Parametrize a test with a block, a runtime, and the slice of the points that this runtime takes."""
+def for_each(blocks: Iterable[str], runtimes: Iterable[str], *, stride: int = 1) -> pytest.MarkDecorator:
+    """Parametrize a test with a block, a runtime, and the slice of the points that this runtime takes.
+
+    CI runs each block on Trio, and on one in ``stride`` of its other runtimes.
+    """
     cases = []
-    for block in blocks:
-        for name in runtimes:
+    for number, block in enumerate(blocks):
+        on_trio = [name for name in runtimes if RUNTIMES[name].library == "trio"]
+        bridged = [name for name in runtimes if name not in on_trio]
+        if not BLOCKS[block].has_blocking_form:
+            bridged = [name for name in bridged if RUNTIMES[name].library != "blocking"]
+        sample = (
+            bridged if block in _TYPICAL_BLOCKS else bridged[number % min(stride, len(bridged)) :: stride]
+        )
+        for name in on_trio + bridged:
             library = RUNTIMES[name].library
-            if library == "blocking" and not BLOCKS[block].has_blocking_form:
-                continue
             peers = [peer for peer in runtimes if RUNTIMES[peer].library == library]
             share = slice(peers.index(name), None, len(peers))
             if os.environ.get("EVERY_POINT") == "1":
                 share = slice(None)
-            marks = [] if block in _CHEAP_BLOCKS else [pytest.mark.costly]
+            marks = [] if block == "lock" and library != "blocking" else [pytest.mark.costly]
+            if name not in on_trio + sample:
+                marks = [pytest.mark.nightly]
             cases.append(
                 pytest.param(BLOCKS[block], RUNTIMES[name], share, id=f"{block}-{name}", marks=marks)
             )
@@ -188,13 +199,13 @@ def check_points(kind: type[Run], setting: Setting, block: Block, runtime: Runti
     assert is_any_disturbed, "no run has reached its point"
 
 
-@for_each(BLOCKS, RUNTIMES)
+@for_each(BLOCKS, RUNTIMES, stride=8)
 def test_cancellation(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
     check_points(Run, setting, block, runtime, share)
 
 
 @pytest.mark.usefixtures("short_pauses")
-@for_each(_LEASED_BLOCKS, ["trio", "anyio_on_trio", "timeout", "anyio_on_asyncio", "interrupt"])
+@for_each(_LEASED_BLOCKS, ["trio", "anyio_on_trio", "timeout", "anyio_on_asyncio", "interrupt"], stride=3)
 def test_loss(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
     check_points(LossRun, setting, block, runtime, share)
 
@@ -243,6 +254,7 @@ def test_block_without_a_lease_can_outlast_an_anyio_scope(setting: Setting, name
 # The suite finds planted faults.
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("short_pauses")
 def test_planted_single_cancellation_after_a_loss_is_found(
     setting: Setting, monkeypatch: pytest.MonkeyPatch

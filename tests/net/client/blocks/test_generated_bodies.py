@@ -192,6 +192,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield member.url
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("examples", [40, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_lost_lock_cancels_exactly_the_unprotected_parts_of_its_body(url: str, examples: int) -> None:
     @settings(max_examples=examples)

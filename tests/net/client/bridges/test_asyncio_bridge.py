@@ -561,6 +561,7 @@ def test_outer_loss_cancels_after_another_task_has_exited_a_lost_scope(is_outer_
     asyncio.run(main())
 
 
+@pytest.mark.costly
 @only_with_anyio
 @bridged
 async def test_loss_cancels_a_body_that_has_abandoned_many_scopes(service: Service, proxy: Any) -> None:

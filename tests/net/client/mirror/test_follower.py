@@ -14,6 +14,7 @@ from tercet.net.server.services import machine_table_keys
 
 from tests.support.net.client.mirror import Flags, error_of, metric, run
 from tests.support.net.client.spread import until
+from tests.support.plugins.tiers import nightly
 
 
 def on_three_members(test):
@@ -49,7 +50,7 @@ def test_long_poll_confirms_nothing():
     run(test)
 
 
-@pytest.mark.parametrize("fault", ["pause", "isolate", "no-appends"])
+@pytest.mark.parametrize("fault", ["pause", nightly("isolate"), "no-appends"])
 @on_three_members
 async def test_mirror_stays_fresh_if_its_follower_fails(world, fault):
     leader = await world.wait_for_leader()

@@ -22,6 +22,7 @@ from tercet.net.client.recipes.task_log import TaskLog
 from tercet.net.common.warning_limiter import INTERVAL_SECONDS, LINES_MAX
 
 from tests.support.net.statemachine.jobs import Queue
+from tests.support.plugins.tiers import costly, nightly
 
 NODE = ContextVar("node", default="")
 CUSTOMER = ContextVar("customer", default="")
@@ -91,7 +92,9 @@ class Block:
         SimulatedWorld(1, members=1, machines=[Queue]).run(scenario)
 
 
-@pytest.fixture(params=["work-trio", "work-asyncio", "spread-trio", "spread-asyncio"])
+@pytest.fixture(
+    params=["work-trio", costly("work-asyncio"), nightly("spread-trio"), costly("spread-asyncio")]
+)
 def block(request: pytest.FixtureRequest) -> Block:
     return Block(*request.param.split("-"))
 

@@ -280,6 +280,7 @@ def test_watch_starts_at_an_old_revision_unless_it_is_compacted() -> None:
     with_client(test)
 
 
+@pytest.mark.costly
 def test_slow_watcher_buffers_about_one_window_and_loses_nothing() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:

@@ -10,6 +10,8 @@ import trio
 
 import tercet
 
+from tests.support.plugins.tiers import costly, nightly
+
 CALLS = 64
 TIMEOUT_SECONDS = 5
 
@@ -64,12 +66,12 @@ async def command_with_chinese_argument(db: tercet.Client, _number: int, size: i
     ("call", "size"),
     [
         (get, 10_000),
-        (get, 100_000),
-        (put, 10_000),
-        (query, 10_000),
+        costly(get, 100_000),
+        costly(put, 10_000),
+        costly(query, 10_000),
         (command_with_result, 10_000),
-        (command_with_result, 100_000),
-        (command_with_argument, 10_000),
+        nightly(command_with_result, 100_000),
+        costly(command_with_argument, 10_000),
         (command_with_chinese_argument, 10_000),
     ],
 )

@@ -22,6 +22,7 @@ from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
 from tercet.net.statemachine.values.call_types import CallTypes
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import WRAPPERS, Typed
 from tests.support.net.statemachine.harness import Harness
@@ -61,8 +62,7 @@ def is_unavailable(outcome: object, text: str) -> bool:
     return outcome.cause == rpc.CallFailure.OTHER_VERSION and text in outcome.message
 
 
-@pytest.mark.parametrize("wrapper", WRAPPERS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "wrapper"), diagonal(KINDS, WRAPPERS, others=pytest.mark.nightly))
 def test_only_a_call_that_would_lose_a_value_fails(kind: str, wrapper: str) -> None:
     if (kind, wrapper) == ("model", "attrs"):
         pytest.skip("an attrs class cannot hold a model")

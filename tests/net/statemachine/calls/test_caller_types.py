@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import make_dataclass
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -29,6 +30,7 @@ Old = make_dataclass("Flag", [("enabled", bool)])
 New = make_dataclass("Flag", [("enabled", bool), ("note", str, "")])
 
 
+@cache  # a class with a job table is slow to define
 def shop(flag: Any) -> Any:
     def put(self: Any, key: int, value: Any) -> None:
         self.data[key] = value
@@ -108,6 +110,7 @@ def test_invalid_shape_of_a_worker_is_rejected() -> None:
         why_unreadable(active, msgspec.json.encode(invalid).decode(), is_strict=False)
 
 
+@pytest.mark.costly
 def test_batches_through_each_member_describe_their_types_for_a_minute(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

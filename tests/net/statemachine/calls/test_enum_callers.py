@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from enum import IntEnum
+from functools import cache
 from types import GenericAlias
 from typing import Any
 
@@ -20,10 +21,12 @@ from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.rows.layout import SCHEMAS
 from tercet.net.statemachine.values.call_types import describe_events
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import Table, conversion, deploy, release
+from tests.support.plugins.tiers import nightly
 
 OLD = enum("NEW PAID SHIPPED", IntEnum)
 INSERTED = enum("NEW CANCELLED PAID SHIPPED", IntEnum)
@@ -36,6 +39,10 @@ def renumber(old: int) -> int:
     return {1: 1, 2: 3, 3: 4}[old]
 
 
+RENUMBERING = conversion(INSERTED, 2, renumber)
+
+
+@cache  # a class with a job table is slow to define
 def shop(state: Any, version: int = 1, **members: Any) -> Any:
     changed = make_dataclass("Changed", [("state", state)])
 
@@ -158,8 +165,9 @@ def echo(kind: Any, parameter: str = "value") -> Any:
     return release({}, send=tercet.query(function))
 
 
-@pytest.mark.parametrize("parameter", ["value", "other"])
-@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize(
+    ("wrapper", "parameter"), diagonal(WRAPPERS, ["value", "other"], others=pytest.mark.nightly)
+)
 def test_only_other_numbers_are_rejected(wrapper: str, parameter: str) -> None:
     def send(active: Any, state: Any) -> Any:
         typed = WRAPPERS[wrapper](Typed(state, state.NEW))
@@ -222,7 +230,7 @@ def subscriber_problem(harness: Harness, machine: Any) -> Failure | None:
 
 def test_conversion_is_left_to_the_check_of_versions() -> None:
     harness = Harness(shop(OLD))
-    converting = shop(INSERTED, version=2, convert=conversion(INSERTED, 2, renumber))
+    converting = shop(INSERTED, version=2, convert=RENUMBERING)
     assert not subscriber_problem(harness, converting)
     deploy(harness, converting)
     assert not subscriber_problem(harness, shop(OLD))
@@ -238,7 +246,7 @@ def test_only_a_conversion_between_the_two_versions_spares_a_subscriber_the_chec
     version: int, converted_at: int, is_rejected: bool
 ) -> None:
     harness = Harness(shop(OLD))
-    deploy(harness, shop(INSERTED, version=2, convert=conversion(INSERTED, 2, renumber)))
+    deploy(harness, shop(INSERTED, version=2, convert=RENUMBERING))
     schema_row = harness.member.custom.groups[SCHEMAS][b"shop"]
     conversions = {"convert": conversion(OLD, converted_at, int)} if converted_at else {}
     types = event_types(shop(OLD, version=max(version, 1), **conversions))
@@ -276,7 +284,8 @@ def survey(languages: list[str], attributes: str) -> tuple[Any, Any]:
     return release({}, events=(answer,), send=tercet.command(send)), event
 
 
-@pytest.mark.parametrize(("count", "attributes"), [(3000, "abcd"), (8000, "a")])
+@pytest.mark.costly
+@pytest.mark.parametrize(("count", "attributes"), [(3000, "abcd"), nightly(8000, "a")])
 def test_large_enums_are_compared(count: int, attributes: str) -> None:
     languages = [f"LANGUAGE_{number}" for number in range(count)]
     active, event = survey(languages, attributes)

@@ -125,6 +125,7 @@ async def test_call_of_another_version_runs_without_a_conversion_in_between(worl
         assert await anext(db.subscribe(Cents, Order, since=0)) == (2, Order(2000))
 
 
+@pytest.mark.costly
 @simulated
 async def test_delayed_attempt_of_a_rejected_command_does_not_run_after_the_deployment(world: Any) -> None:
     async with tercet.connect() as db:

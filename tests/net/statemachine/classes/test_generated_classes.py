@@ -31,6 +31,7 @@ from tercet.net.statemachine.errors import Failure
 
 from tests.support.net.statemachine.edits import EDITS, KEY_PLACES, VALUE_PLACES, WRAPPERS, Edit, deploy_edit
 from tests.support.net.statemachine.harness import Harness, world_for_broken_class
+from tests.support.plugins.tiers import nightly
 
 
 class Level(IntEnum):
@@ -258,8 +259,12 @@ def build(
 
 
 @pytest.mark.costly
-@given(releases())
-def test_generated_calls_change_the_rows_completely_or_not_at_all(found: list[Release]) -> None:
+@pytest.mark.parametrize("examples", [40, nightly(200)])
+def test_generated_calls_change_the_rows_completely_or_not_at_all(examples: int) -> None:
+    settings(max_examples=examples)(given(releases())(check_calls))()
+
+
+def check_calls(found: list[Release]) -> None:
     harness = Harness(found[0].machine)
     for release in found:
         before = harness.state()
@@ -302,11 +307,12 @@ def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Relea
 
 
 @pytest.mark.costly
-@settings(max_examples=300)
-@given(EDITS, st.data())
-def test_edit_of_a_class_is_rejected_or_keeps_the_meaning_of_stored_values(
-    edit: Edit, data: st.DataObject
-) -> None:
+@pytest.mark.parametrize("examples", [150, nightly(600)])
+def test_edit_of_a_class_is_rejected_or_keeps_the_meaning_of_stored_values(examples: int) -> None:
+    settings(max_examples=examples)(given(EDITS, st.data())(check_edit))()
+
+
+def check_edit(edit: Edit, data: st.DataObject) -> None:
     place = data.draw(st.sampled_from(VALUE_PLACES + KEY_PLACES if edit.can_be_key else VALUE_PLACES))
     wrap = WRAPPERS[
         data.draw(st.sampled_from(["nothing", "tuple"] if place in KEY_PLACES else list(WRAPPERS)))

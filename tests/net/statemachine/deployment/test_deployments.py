@@ -17,8 +17,10 @@ import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.classes.definition import definition_of
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.harness import world_for_broken_class
 from tests.support.paths import DOCS
+from tests.support.plugins.tiers import nightly
 
 GUIDE = "\n".join((DOCS / page).read_text() for page in ("state-machines.md", "class-changes.md"))
 HOURS_8 = 8 * 3600
@@ -59,8 +61,12 @@ class Broken(Ranked, name="votes", version=2):
 
 
 @pytest.mark.costly
-@tercet.simulate(members=3, machines=[Votes], seeds=4)
-async def test_deployment_under_faults_loses_and_repeats_no_command(world: tercet.SimulatedWorld) -> None:
+@pytest.mark.parametrize("seeds", [2, nightly(8)])
+def test_deployment_under_faults_loses_and_repeats_no_command(seeds: int) -> None:
+    tercet.simulate(members=3, machines=[Votes], seeds=seeds)(vote_during_a_deployment)()
+
+
+async def vote_during_a_deployment(world: tercet.SimulatedWorld) -> None:
     async with tercet.connect(timeout=60) as db, trio.open_nursery() as nursery:
 
         async def call(*arguments: Any) -> Any:
@@ -217,6 +223,7 @@ def test_version_becomes_active_with_a_majority_and_not_if_its_upgrade_fails() -
     world_for_broken_class(3, Votes).run(test)
 
 
+@pytest.mark.costly
 def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=20) as db:
@@ -265,8 +272,9 @@ class Seats(tercet.StateMachine):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("others_up", [2, 1])
-@pytest.mark.parametrize("offset", [HOURS_8, -HOURS_8])
+@pytest.mark.parametrize(
+    ("offset", "others_up"), diagonal([HOURS_8, -HOURS_8], [2, 1], others=pytest.mark.nightly)
+)
 def test_one_wrong_clock_does_not_move_the_time(offset: float, others_up: int) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=20) as db:

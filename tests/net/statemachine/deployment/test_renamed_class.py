@@ -15,6 +15,7 @@ from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import stored_schemas
 
 from tests.support.net.statemachine.operations import rename, send_rows
+from tests.support.plugins.tiers import costly, nightly
 
 
 class Seats(tercet.StateMachine):
@@ -76,8 +77,14 @@ def stored_names(world: tercet.SimulatedWorld) -> set[str]:
     return {name for replica in replicas for name in stored_schemas(replica.machine.custom.groups)}
 
 
-@pytest.mark.parametrize("members", [1, 3])
-@pytest.mark.parametrize("choice", ["name", "list", "rename", "delete"])
+@pytest.mark.parametrize(
+    ("choice", "members"),
+    [
+        *((choice, 1) for choice in ("name", "list", "rename", "delete")),
+        costly("rename", 3),
+        *(nightly(choice, 3) for choice in ("name", "list", "delete")),
+    ],
+)
 def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: str) -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         await world.deploy(Car)
@@ -107,6 +114,7 @@ def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: 
     after_first_booking(test, members)
 
 
+@pytest.mark.costly
 def test_rolling_deployment_creates_nothing_and_offers_no_deletion_of_a_state_in_use() -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         first, second, last = world._cluster.names
@@ -129,6 +137,7 @@ def test_rolling_deployment_creates_nothing_and_offers_no_deletion_of_a_state_in
     after_first_booking(test, members=3)
 
 
+@pytest.mark.costly
 def test_class_can_be_added_and_another_dropped_afterwards() -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         await world.deploy(Seats, Bus)
@@ -140,6 +149,7 @@ def test_class_can_be_added_and_another_dropped_afterwards() -> None:
     after_first_booking(test, members=3)
 
 
+@pytest.mark.costly
 def test_leader_gives_up_nothing_for_classes_that_create_nothing() -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         leader = world.leader

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.edits import VALUE_PLACES, WRAPPERS, Store, Typed, deploy_edit
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import Euros, deploy, read, release
@@ -25,8 +26,10 @@ def without_init(default: int, **members: Any) -> Typed:
     return Typed(kind, order)
 
 
-@pytest.mark.parametrize("wrapper", ["nothing", "list", "model"])
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job"])
+@pytest.mark.parametrize(
+    ("place", "wrapper"),
+    diagonal([*VALUE_PLACES, "job"], ["nothing", "list", "model"], others=pytest.mark.nightly),
+)
 def test_attribute_without_init_is_stored(place: str, wrapper: str) -> None:
     wrap = WRAPPERS[wrapper]
     assert not deploy_edit(place, wrap(without_init(1)), wrap(without_init(2)))

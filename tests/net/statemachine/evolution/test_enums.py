@@ -24,8 +24,9 @@ from tests.support.net.statemachine.edits import (
 )
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import Euros, conversion, deploy, release
+from tests.support.plugins.tiers import costly
 
-PLACES = [*VALUE_PLACES, *KEY_PLACES, "job", "job key"]
+PLACES = [*VALUE_PLACES, *KEY_PLACES, costly("job"), costly("job key")]
 
 
 def paid(members: Any, base: Any = IntEnum, name: str = "PAID") -> Typed:

@@ -21,6 +21,7 @@ from tercet.net.statemachine.rows.table import ItemCodec
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.job_leader import advance, join, lose, queue_with, report_all, stored
 from tests.support.net.statemachine.jobs import Queue
+from tests.support.plugins.tiers import nightly
 
 MANY = STEPS_MAX + 2
 
@@ -284,7 +285,7 @@ def test_dispatch_does_not_read_the_backlog(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("declared", [{}, {"fair": True, "rate": 10_000, "group_rate": 0.001}])
+@pytest.mark.parametrize("declared", [nightly({}), {"fair": True, "rate": 10_000, "group_rate": 0.001}])
 def test_dispatch_accesses_as_many_rows_with_100_and_10000_groups(
     declared: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from tercet.net.statemachine.jobs.transfer import JobFormat
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.job_leader import advance, join, queue_with, report_all, stored
 from tests.support.net.statemachine.jobs import Queue
+from tests.support.plugins.tiers import costly
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +70,7 @@ def leader_with_each_state(count: int) -> Harness:
     return leader
 
 
-@pytest.mark.parametrize("count", [3, 14], ids=["index", "scan"])
+@pytest.mark.parametrize("count", [3, costly(14)], ids=["index", "scan"])
 @pytest.mark.parametrize("state", ["running", "ready", "failed", "scheduled"])
 @pytest.mark.parametrize("action", ["retry", "fail", "delete"])
 def test_bulk_action_equals_one_call_for_each_selected_job(action: str, state: str, count: int) -> None:

@@ -15,7 +15,7 @@ import tercet
 from tercet.net.statemachine.jobs.rows import NextRun
 from tercet.net.statemachine.jobs.schedules import Cron, take_due_times
 
-from tests.support.plugins.tiers import nightly
+from tests.support.plugins.tiers import costly
 
 DAY = 24 * 3600
 QUARTER = 15 * 60  # every offset since 1980 is a multiple of it
@@ -153,7 +153,7 @@ def compare_with_model(zone: ZoneInfo, change: int, rng: random.Random, expressi
     ("Australia/Lord_Howe", 2027),  # by half an hour
     ("Pacific/Chatham", 2027),  # at 02:45
     ("Antarctica/Troll", 2027),  # by two hours
-    ("Pacific/Apia", 2011),  # it skipped a day
+    costly("Pacific/Apia", 2011),  # it skipped a day
 ])  # fmt: skip
 def test_runs_are_those_of_the_model_at_each_kind_of_change(name: str, year: int) -> None:
     zone = ZoneInfo(name)
@@ -163,10 +163,9 @@ def test_runs_are_those_of_the_model_at_each_kind_of_change(name: str, year: int
         compare_with_model(zone, change, random.Random(change), expressions=25)
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize(("years", "expressions"), [(range(2027, 2028), 2), nightly(range(2022, 2029), 10)])
-def test_runs_are_those_of_the_model_in_every_zone(years: range, expressions: int) -> None:
+@pytest.mark.nightly
+def test_runs_are_those_of_the_model_in_every_zone() -> None:
     for name in sorted(available_timezones()):
         zone = ZoneInfo(name)
-        for change in changes_of_offset(zone, years) or [int(START)]:
-            compare_with_model(zone, change, random.Random(f"{name}/{change}"), expressions)
+        for change in changes_of_offset(zone, range(2022, 2029)) or [int(START)]:
+            compare_with_model(zone, change, random.Random(f"{name}/{change}"), expressions=10)

@@ -274,11 +274,11 @@ def test_table_matches_the_model_in_each_situation_of_a_theme(name: str) -> None
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("first_seed", nightly_except(range(100, 600, 20), [100]))
+@pytest.mark.parametrize("first_seed", nightly_except(range(100, 600, 10), [100]))
 def test_table_matches_the_model_if_the_themes_mix(first_seed: int) -> None:
     steps: dict[str, float] = {}
     for theme in THEMES.values():
         for step, weight in theme.mix.steps.items():
             steps[step] = steps.get(step, 0) + weight
-    for seed in range(first_seed, first_seed + 20):
+    for seed in range(first_seed, first_seed + 10):
         Run(Mix(steps), seed).take_steps(2 * STEPS_PER_RUN)

@@ -11,11 +11,15 @@ import trio
 import tercet
 from tercet.net.statemachine.jobs.takers import PROBE_SECONDS
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.job_leader import queue_with
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
 RATE = 4
+#: The seconds from the addition of a job to each step of a worker with a latency of 100 ms.
+MOMENTS = {"poll": 0, "fetch": 0.15, "response": 0.25}
 
 
 class Start(NamedTuple):
@@ -77,6 +81,7 @@ class Site:
         return max(sum(first <= time < first + 1 for time in times) for first in times)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("option", "slots"), [("rate", 5), ("rate", 1), ("group_rate", 5)])
 def test_rate_holds_for_many_workers_after_each_freeze(option: str, slots: int) -> None:
     site = Site(group_limit=100, max_attempts=1, **{option: RATE})
@@ -95,9 +100,8 @@ def test_rate_holds_for_many_workers_after_each_freeze(option: str, slots: int) 
     assert sorted(start.key for start in site.starts) == list(range(60))
 
 
-@pytest.mark.parametrize("group", ["", "g"])
-@pytest.mark.parametrize("frozen_after", [0, 0.15, 0.25], ids=["poll", "fetch", "response"])
-def test_frozen_worker_starts_no_job_in_a_pause(group: str, frozen_after: float) -> None:
+@pytest.mark.parametrize(("frozen_in", "group"), diagonal(MOMENTS, ["", "g"], others=pytest.mark.nightly))
+def test_frozen_worker_starts_no_job_in_a_pause(group: str, frozen_in: str) -> None:
     site = Site(group_limit=9, max_attempts=1)
 
     async def scenario(db: tercet.Client) -> None:
@@ -105,7 +109,7 @@ def test_frozen_worker_starts_no_job_in_a_pause(group: str, frozen_after: float)
         site.world.inflict("latency", "host", amount=100)
         await trio.sleep(1)
         await db.call(site.machine.add, [1, 2], group="g")
-        await trio.sleep(frozen_after)
+        await trio.sleep(MOMENTS[frozen_in])
         with site.world.pause("host"):
             await db.call("queue.jobs.pause", group)
             await trio.sleep(3)
@@ -138,7 +142,7 @@ def test_frozen_worker_starts_no_job_of_a_member_that_has_missed_the_pause() -> 
     site.run(scenario)
 
 
-@pytest.mark.parametrize("latency_ms", [200, 600])
+@pytest.mark.parametrize("latency_ms", [nightly(200), 600])
 def test_workers_on_a_slow_link_still_start_jobs_with_a_rate(latency_ms: int) -> None:
     site = Site(rate=RATE)
 
@@ -152,7 +156,7 @@ def test_workers_on_a_slow_link_still_start_jobs_with_a_rate(latency_ms: int) ->
     assert sorted(start.key for start in site.starts) == list(range(20))
 
 
-@pytest.mark.parametrize("blocked", [1, 3])
+@pytest.mark.parametrize("blocked", [nightly(1), 3])
 def test_postponed_jobs_reach_a_busier_worker_that_also_postpones_one(blocked: int) -> None:
     site = Site(max_postponements=12)
 
@@ -170,6 +174,7 @@ def test_postponed_jobs_reach_a_busier_worker_that_also_postpones_one(blocked: i
     assert {start.key for start in site.starts_since(0, "healthy")} >= set(range(6))
 
 
+@pytest.mark.nightly
 def test_sick_workers_get_only_probes_until_one_succeeds(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL", "tercet.work")
     site = Site(rate=1)

@@ -20,13 +20,16 @@ from tercet.net.statemachine.values.codec import Codec
 from tercet.net.statemachine.values.records import RecordKind, record_of
 from tercet.net.statemachine.values.shape import shape_of
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.edits import VALUE_PLACES, Store, Typed, deploy_edit
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import release, run
+from tests.support.plugins.tiers import costly, nightly
 
 T = TypeVar("T")
 WINTER = datetime.fromisoformat("2027-01-05T09:00+00:00")
 SUMMER = datetime.fromisoformat("2027-07-05T09:00+01:00")
+SEASONS = {"winter": WINTER, "summer": SUMMER}
 NO_DEFAULT: Any = object()
 CONFIG = pydantic.ConfigDict(arbitrary_types_allowed=True)
 
@@ -120,8 +123,17 @@ def for_variants(*kinds: RecordKind, excluded: tuple[RecordKind, ...] = ()) -> A
     return pytest.mark.parametrize("variant", [one for one in SUPPORTED if one.kind in chosen], ids=str)
 
 
+def for_variants_in_each_place(*kinds: RecordKind) -> Any:
+    """Like ``for_variants``, with each place. A class with a job table is slow to define."""
+    variants = [variant for variant in SUPPORTED if variant.kind in kinds]
+    cases = diagonal(VALUE_PLACES, variants, others=pytest.mark.nightly)
+    cases += [(nightly if variant.is_generic else costly)("job", variant) for variant in variants]
+    return pytest.mark.parametrize(("place", "variant"), cases, ids=str)
+
+
+KINDS_WITH_INIT = (RecordKind.DATACLASS, RecordKind.ATTRS, RecordKind.PYDANTIC_DATACLASS)
 for_each_variant = for_variants()
-for_variants_with_init = for_variants(RecordKind.DATACLASS, RecordKind.ATTRS, RecordKind.PYDANTIC_DATACLASS)
+for_variants_with_init = for_variants(*KINDS_WITH_INIT)
 
 
 def store(typed: Typed, place: str = "item") -> str:
@@ -171,8 +183,7 @@ def test_model_in_a_record_that_cannot_hold_one_is_rejected(variant: Variant) ->
         Store("item", Typed(variant.define(int), None))
 
 
-@for_each_variant
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job"])
+@for_variants_in_each_place(*RecordKind)
 def test_value_is_read_back_unchanged(variant: Variant, place: str) -> None:
     assert store(variant.holding(list[int], [1]), place) == ""
 
@@ -194,8 +205,7 @@ def test_stored_default_outlives_a_change_of_the_default(variant: Variant) -> No
     assert deploy_edit("item", old, new) == ""
 
 
-@for_variants_with_init
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job"])
+@for_variants_in_each_place(*KINDS_WITH_INIT)
 def test_default_without_init_outlives_a_change_of_the_default(variant: Variant, place: str) -> None:
     old = variant.build(variant.define(int, 19, init=False))
     new = variant.build(variant.define(int, 21, init=False))
@@ -233,9 +243,11 @@ def test_attribute_that_is_not_a_field_is_rejected(variant: Variant) -> None:
         Codec(typed.kind, "the order").encode(typed.value)
 
 
-@for_each_variant
-@pytest.mark.parametrize("when", [WINTER, SUMMER], ids=["winter", "summer"])
-def test_time_is_judged_by_its_type_and_its_zone(variant: Variant, when: datetime) -> None:
+@pytest.mark.parametrize(
+    ("season", "variant"), diagonal(SEASONS, SUPPORTED, others=pytest.mark.nightly), ids=str
+)
+def test_time_is_judged_by_its_type_and_its_zone(variant: Variant, season: str) -> None:
+    when = SEASONS[season]
     assert store(variant.holding(datetime, when)) == ""
     local = variant.holding(datetime, when.astimezone(ZoneInfo("Europe/London")))
     assert "without its time zone" in store(local)

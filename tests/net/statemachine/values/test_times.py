@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
+from functools import cache
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -33,11 +34,25 @@ def times_in(zone: tzinfo | None) -> list[Any]:
     return [time(9, tzinfo=zone), *(when.replace(tzinfo=zone) for when in SEASONS + REPEATED)]
 
 
-@pytest.mark.parametrize("zone", ZONES, ids=str)
-@pytest.mark.parametrize("place", [*VALUE_PLACES, "job", "dict key", "set"])
+@cache
+def store_for(place: str, kind: type) -> Store:
+    return Store(place, Typed(kind, None))
+
+
+@pytest.mark.parametrize(
+    ("place", "zone"),
+    [
+        pytest.param(
+            place, zone, marks=() if place == "item" or zone in (OFFSET, LONDON) else pytest.mark.nightly
+        )
+        for place in [*VALUE_PLACES, "job", "dict key", "set"]
+        for zone in ZONES
+    ],
+    ids=str,
+)
 def test_stored_time_is_judged_by_its_zone(place: str, zone: tzinfo | None) -> None:
     for value in times_in(zone):
-        store = Store(place, Typed(type(value), value))
+        store = store_for(place, type(value)).holding(value)
         harness = Harness(store.machine)
         failure = store.write(harness)
         if is_local(zone):
@@ -74,7 +89,7 @@ def test_argument_and_result_are_judged_by_their_zone(zone: tzinfo | None) -> No
 @pytest.mark.parametrize("zone", [LONDON, OFFSET], ids=str)
 def test_key_is_an_instant_on_every_date(place: str, zone: tzinfo) -> None:
     for value in times_in(zone)[1:]:
-        store = Store(place, Typed(datetime, value))
+        store = store_for(place, datetime).holding(value)
         harness = Harness(store.machine)
         assert store.write(harness) is None
         if place == "job key":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
@@ -168,6 +169,13 @@ class Store:
             case "job" | "job key":
                 fields["data"] = GenericAlias(tercet.JobTable, self._item(typed.kind, int))
         self.machine = release(fields, **options)
+
+    def holding(self, value: Any) -> Store:
+        """Return a store for another value of the same type. It shares the class, which is slow to define."""
+        store = copy(self)
+        store._value = value
+        store._read.clear()
+        return store
 
     def _item(self, subject: Any, other: Any) -> tuple[Any, Any]:
         return (subject, other) if self._place.endswith("key") else (other, subject)

@@ -22,7 +22,7 @@ from tercet.net.statemachine.jobs.options import STEPS_MAX
 
 from tests.support.net.client.worker_requests import Send, WorkerRequests, until
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
-from tests.support.plugins.tiers import costly
+from tests.support.plugins.tiers import costly, nightly
 
 #: The attempts in one report. Most runs lower the limit to this.
 LIMIT = 6
@@ -168,9 +168,14 @@ def run(monkeypatch: pytest.MonkeyPatch, ending: str, outcomes: list[str], lost_
 
 
 @pytest.mark.parametrize(
-    ("outstanding", "lost_report"), [(LIMIT, 0), (LIMIT + 1, 0), (LIMIT + 1, 2), (3 * LIMIT + 1, 3)]
+    ("ending", "outstanding", "lost_report"),
+    [
+        *((ending, LIMIT + 1, 2) for ending in ENDINGS),
+        *((ending, LIMIT, 0) for ending in ENDINGS),
+        *(costly(ending, 3 * LIMIT + 1, 3) for ending in ENDINGS),
+        *(nightly(ending, LIMIT + 1, 0) for ending in ENDINGS),
+    ],
 )
-@pytest.mark.parametrize("ending", ENDINGS)
 def test_each_job_runs_as_often_as_its_outcome_requires(
     monkeypatch: pytest.MonkeyPatch, ending: str, outstanding: int, lost_report: int
 ) -> None:

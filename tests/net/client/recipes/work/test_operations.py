@@ -135,6 +135,7 @@ def test_import_shifts_due_times() -> None:
     with_cluster(main, options=options(Queue))
 
 
+@pytest.mark.costly
 def test_import_keeps_the_due_time_of_a_job_that_was_added_after_a_reset() -> None:
     exports = []
 

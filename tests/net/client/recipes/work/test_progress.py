@@ -249,7 +249,7 @@ TROUBLES = [
     "crash_loop", "dead", "lagging", "narrow", "choked", "poison", "odd_values",
 ]  # fmt: skip
 #: Quicker tests cover the others.
-TROUBLES_IN_CI = ["sick", "stopping", "slow_thread", "renumbered", "lagging", "narrow", "odd_values"]
+TROUBLES_IN_CI = ["sick", "slow_thread", "lagging", "narrow", "odd_values"]
 
 
 def run_with(troubles: list[str], seed: int) -> None:
@@ -275,7 +275,7 @@ def test_good_jobs_finish_beside_one_trouble(trouble: str) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("examples", nightly_except([5, 200], sample=[5]))
+@pytest.mark.parametrize("examples", nightly_except([2, 200], sample=[2]))
 def test_good_jobs_finish_beside_bad_workers(examples: int) -> None:
     # A run takes about a second, and has at most four troubles, so shrinking would cost more than it helps.
     @settings(max_examples=examples, phases=[Phase.reuse, Phase.generate])

@@ -232,6 +232,7 @@ def test_large_jobs_are_fetched_one_by_one_without_a_pause(bench: Bench) -> None
     bench.run(scenario)
 
 
+@pytest.mark.costly
 def test_worker_hands_back_the_attempts_whose_start_would_exceed_the_rate(bench: Bench) -> None:
     class Slow(Queue, name="queue"):
         jobs: tercet.JobTable[int, str] = tercet.job_options(rate=1)

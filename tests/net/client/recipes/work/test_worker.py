@@ -18,6 +18,7 @@ import tercet
 from tercet import Attempt, Client, SimulatedWorld
 from tercet.core.wire.proto.machines_pb2 import ResetTimeRequest
 
+from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.jobs import Cents, Euros, Price, Queue, wait_for_counts
 
 
@@ -190,8 +191,9 @@ def test_grace_finishes_short_jobs_and_then_stops_threads() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("backend", ["trio", "asyncio"])
-@pytest.mark.parametrize("is_embedded", [False, True])
+@pytest.mark.parametrize(
+    ("is_embedded", "backend"), diagonal([True, False], ["trio", "asyncio"], others=pytest.mark.costly)
+)
 def test_timeout_stops_tasks_and_threads_and_fails_their_attempts(backend: str, is_embedded: bool) -> None:
     durations = {}
 
@@ -599,7 +601,7 @@ class PatientQueue(Queue, name="queue"):
     jobs: tercet.JobTable[int, str] = tercet.job_options(max_backoff=1)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @tercet.simulate(seeds=3)
 async def test_each_job_finishes_once_under_faults(world: SimulatedWorld) -> None:
     peers = {name: name for name in ("n1", "n2", "n3")}
