@@ -105,7 +105,7 @@ def test_unpinned(arguments: Arguments) -> None:
 
 @_pytest_command(suites)
 def test_blocks(arguments: Arguments) -> None:
-    """Cancel the client's blocks at every point. CI checks each point in only one way for each client."""
+    """Cancel the client's blocks at every point, in every way. CI takes a sample of the ways."""
     make()
     run_pytest(f"-n 2 {_BLOCKS}", arguments, EVERY_POINT="1")
 
