@@ -97,14 +97,23 @@ def directories():
             yield replace(native, identity=replace(identity, is_restoring=True))
 
 
-@pytest.fixture
-def starts():
-    """Decide anew for each test, because mutation testing runs only the tests that execute a statement."""
-    return [
+INVARIANTS = []
+
+
+def invariant(check):
+    INVARIANTS.append(check)
+    return check
+
+
+def test_invariants_hold_for_every_start():
+    """One test checks them all. With a shared fixture, mutation testing would run only the first test."""
+    starts = [
         (stored, settings, decide_start(stored, settings))
         for stored in directories()
         for settings in SETTINGS
     ]
+    for check in INVARIANTS:
+        check(starts)
 
 
 def of_kind(starts, *kinds):
@@ -118,11 +127,13 @@ def is_disposable(stored, settings):
     return settings.has_peers and stored.identity.stage_of(OWN) in (Stage.EMPTY, Stage.EVICTED)
 
 
-def test_every_decision_is_reached(starts):
+@invariant
+def every_decision_is_reached(starts):
     assert {type(decision) for _, _, decision in starts} == set(Start.__args__)
 
 
-def test_excluded_data_never_votes(starts):
+@invariant
+def excluded_data_never_votes(starts):
     for stored, settings, _ in of_kind(starts, Restart, ForceRecovery):
         exclusion = stored.identity.exclusion
         if exclusion is not None and exclusion.member_id == OWN:
@@ -134,7 +145,8 @@ def test_excluded_data_never_votes(starts):
         assert find_exclusion(stored, settings, OWN) == (exclusion if is_own else None)
 
 
-def test_member_never_founds_or_joins_beside_data_that_it_has_not_used(starts):
+@invariant
+def member_never_founds_or_joins_beside_data_that_it_has_not_used(starts):
     for stored, settings, decision in of_kind(starts, FindPlace, Bootstrap):
         assert not (stored.has_backend or stored.has_log) or (
             stored.has_log and is_disposable(stored, settings)
@@ -144,7 +156,8 @@ def test_member_never_founds_or_joins_beside_data_that_it_has_not_used(starts):
         assert not (may_found and not settings.is_new)
 
 
-def test_member_never_runs_beside_a_restore_another_log_or_damage(starts):
+@invariant
+def member_never_runs_beside_a_restore_another_log_or_damage(starts):
     for stored, _, _ in of_kind(starts, FindPlace, Bootstrap, Restart, ForceRecovery, IgnoreForceFlag):
         assert stored.etcd is None
         assert not (stored.has_other_log or stored.has_only_placeholder or stored.identity.is_restoring)
@@ -152,7 +165,8 @@ def test_member_never_runs_beside_a_restore_another_log_or_damage(starts):
         assert stored.has_backend or not stored.has_staged_backend
 
 
-def test_import_never_replaces_a_backend_or_a_log_that_it_has_not_written(starts):
+@invariant
+def import_never_replaces_a_backend_or_a_log_that_it_has_not_written(starts):
     for stored, _, _ in of_kind(starts, ImportEtcd, FinishImport):
         assert not stored.has_backend
         if not stored.has_staged_backend:  # exactly one WAL is there, and it is not Tercet's
@@ -226,14 +240,16 @@ def test_start_does_no_less_than_the_invariants_allow(stored, flags, decision):
     assert decide_start(stored, Settings(**{"url": URL, **flags})) == decision
 
 
-def test_only_a_lost_wal_with_etcds_flags_needs_a_recovery(starts):
+@invariant
+def only_a_lost_wal_with_etcds_flags_needs_a_recovery(starts):
     for stored, settings, decision in of_kind(starts, Refuse):
         assert decision.needs_recovery == ("unless the WAL is lost" in decision.reason)
         if decision.needs_recovery:
             assert stored.has_backend and not stored.has_log and not settings.has_peers
 
 
-def test_only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):
+@invariant
+def only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):
     for stored, settings, decision in of_kind(starts, Repair):
         assert settings.has_peers and decision.voter == stored.voter
         if decision.is_removed:
@@ -244,7 +260,8 @@ def test_only_a_node_gives_up_its_place_and_only_for_its_own_damage(starts):
         assert stored.damage
 
 
-def test_force_flag_takes_effect_once_and_is_never_dropped(starts):
+@invariant
+def force_flag_takes_effect_once_and_is_never_dropped(starts):
     for stored, settings, _ in of_kind(starts, ForceRecovery):
         assert settings.has_force_flag and not stored.identity.has_used_force_flag
         assert stored.has_log and not is_disposable(stored, settings)
@@ -252,7 +269,8 @@ def test_force_flag_takes_effect_once_and_is_never_dropped(starts):
         assert not settings.has_force_flag
 
 
-def test_intact_data_restarts_unless_the_flags_ask_for_another_cluster(starts):
+@invariant
+def intact_data_restarts_unless_the_flags_ask_for_another_cluster(starts):
     for stored, settings, decision in starts:
         is_plain = replace(stored, identity=StoredIdentity(), voter=None, has_kept_copy=False) == RESTARTABLE
         identity = stored.identity
@@ -261,7 +279,8 @@ def test_intact_data_restarts_unless_the_flags_ask_for_another_cluster(starts):
             assert isinstance(decision, Refuse) if is_other_cluster else decision == Restart(LOG)
 
 
-def test_request_to_found_outlasts_only_the_start_of_a_node_that_may_found(starts):
+@invariant
+def request_to_found_outlasts_only_the_start_of_a_node_that_may_found(starts):
     for stored, settings, decision in starts:
         if stored.has_request:
             continue
@@ -274,7 +293,8 @@ def test_request_to_found_outlasts_only_the_start_of_a_node_that_may_found(start
             assert with_request == decision
 
 
-def test_need_for_a_request_changes_only_how_an_empty_node_founds(starts):
+@invariant
+def need_for_a_request_changes_only_how_an_empty_node_founds(starts):
     for stored, settings, decision in starts:
         expected = replace(decision, needs_request=True) if decision == FindPlace("") else decision
         assert decide_start(stored, replace(settings, needs_request=True)) == expected

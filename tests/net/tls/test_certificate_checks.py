@@ -7,11 +7,14 @@ for a defect. The member's side is built from its command line, as a start build
 from __future__ import annotations
 
 import base64
+import copy
 import re
+import shutil
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -22,11 +25,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tercet.core.wire.peer import MAGIC
 from tercet.net.background.certificate_check import with_checked_files
+from tercet.net.common.cache import new_cache
 from tercet.net.config.command_line import parse
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.connections.listeners import Listeners, with_auto_certificates
 from tercet.net.member import run_member
+from tercet.net.real.client_world import client_world
 from tercet.net.real.world import real_world
 from tercet.net.tls import authority as product
 from tercet.net.tls.context import ServerCredentials, peer_client_tls
@@ -116,14 +121,13 @@ def with_invalid_version(certificate: bytes) -> bytes:
     return b"-----BEGIN CERTIFICATE-----\n" + base64.encodebytes(der) + b"-----END CERTIFICATE-----\n"
 
 
-@pytest.fixture(autouse=True)
-def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
+@pytest.fixture(scope="module")
+def original_authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     """Write the member's files, and one certificate with the name of each defect."""
-    monkeypatch.chdir(tmp_path)
-    ca = Authority(tmp_path, "ca")
-    unknown = Authority(tmp_path, "unknown")
+    directory = tmp_path_factory.mktemp("certificates")
+    ca = Authority(directory, "ca")
+    unknown = Authority(directory, "unknown")
     revoked_issuer = ca.intermediate("revoked-ca")
-    monkeypatch.setenv("SSL_CERT_FILE", unknown.file)  # a CA file must replace the system's CAs
 
     def sign(file: str, issuer: Authority = ca, name: str = "localhost", **changes: object) -> bytes:
         return issuer.sign(name, file=file, **{"hosts": HOSTS, **changes}).certificate
@@ -142,9 +146,30 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
     sign("other address", hosts=["127.0.0.9", "good.example"])
     sign("only a common name", hosts=[])
     malformed = sign("malformed chain") + with_invalid_version(unknown.certificate)
-    Path("malformed chain.crt").write_bytes(malformed)
+    (directory / "malformed chain.crt").write_bytes(malformed)
     ca.revoke(1, serial_of(sign("revoked")), serial_of(revoked_issuer.certificate))
     return ca
+
+
+@pytest.fixture(autouse=True)
+def authority(original_authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
+    """Copy the files to the test's working directory, where it may change them."""
+    shutil.copytree(original_authority.directory, tmp_path, copy_function=shutil.copyfile, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "unknown.pem"))  # a CA file must replace these CAs
+    ca = copy.copy(original_authority)
+    ca.directory = tmp_path
+    return ca
+
+
+# The tests share the TLS contexts of the other side, which cost more than a handshake. A context follows the
+# contents of its files.
+CLIENT_CONTEXTS = new_cache()
+
+
+@cache
+def server_credentials(**files: str) -> ServerCredentials:
+    return ServerCredentials(client_world("other"), TlsSettings(**files))
 
 
 @dataclass
@@ -159,9 +184,10 @@ class Side:
         """Connect with another side that has the certificate ``name``. Return why this side rejects it."""
         files = {} if name == "no certificate" else {"cert_file": f"{name}.crt", "key_file": f"{name}.key"}
         if self.dialer is None:
-            dialer = Dialer(self.world, ClientTls(insecure_skip_verify=True, **files))
+            tls = ClientTls("good-ca.pem", insecure_skip_verify=True, **files)  # a CA file allows the sharing
+            dialer = Dialer(replace(self.world, cached=CLIENT_CONTEXTS), tls)
             return (await self._connect(dialer, self.listener))["listener"]
-        listener = TlsListener(self.world, self.listener, ServerCredentials(self.world, TlsSettings(**files)))
+        listener = TlsListener(self.world, self.listener, server_credentials(**files))
         return (await self._connect(self.dialer, listener))["dialer"]
 
     async def _connect(self, dialer: Dialer, listener: Listener) -> dict[str, str]:

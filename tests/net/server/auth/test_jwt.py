@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import jwt
@@ -62,9 +63,13 @@ def _tokens(
     return JwtTokens({"sign-method": method, **named, **options}, files.__getitem__, wall)
 
 
+@cache  # loading an RSA key validates it, which is slow
+def _bound_key(key: object, method: str) -> jwt.PyJWK:
+    return jwt.PyJWK(jwt.get_algorithm_by_name(method).to_jwk(key, as_dict=True), method)
+
+
 def _sign(claims: dict[str, object], key: object, method: str) -> str:
-    bound_key = jwt.PyJWK(jwt.get_algorithm_by_name(method).to_jwk(key, as_dict=True), method)
-    return jwt.encode(claims, bound_key, algorithm=method)
+    return jwt.encode(claims, _bound_key(key, method), algorithm=method)
 
 
 @pytest.mark.parametrize("method", ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA", "HS256"])

@@ -23,6 +23,7 @@ from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.membership import enable_auth
 from tests.support.net.statemachine.jobs import Queue, wait_for_counts
 from tests.support.net.statemachine.operations import export, importing, options, send_rows
+from tests.support.plugins.tiers import costly
 
 TTL = 5
 #: The prefixes that each user may read and write.
@@ -112,25 +113,26 @@ async def attach_in_transaction(db: tercet.Client, lease_id: int) -> None:
     await call_unary(db._client, "KV/Txn", rpc.TxnRequest(success=[put]))
 
 
-@pytest.mark.parametrize("use", [revoke, renew, attach, attach_in_transaction])
-def test_other_user_can_use_a_plain_lease_but_not_that_of_a_worker(
-    use: Callable[[tercet.Client, int], Awaitable[None]],
-) -> None:
+USES = (revoke, renew, attach, attach_in_transaction)
+
+
+def test_other_user_can_use_a_plain_lease_but_not_that_of_a_worker() -> None:
     async def test(users: Users) -> None:
         async with running_job(users) as held:
-            with pytest.raises(tercet.Rejected, match="permission denied"):
-                await use(users.other, held.lease.id)
-            await use(users.other, (await users.worker._client.lease_grant(TTL)).id)
+            for use in USES:
+                with pytest.raises(tercet.Rejected, match="permission denied"):
+                    await use(users.other, held.lease.id)
+                await use(users.other, (await users.worker._client.lease_grant(TTL)).id)
 
     with_users(test)
 
 
-@pytest.mark.parametrize("use", [revoke, renew, attach, attach_in_transaction])
-def test_worker_can_use_its_own_lease(use: Callable[[tercet.Client, int], Awaitable[None]]) -> None:
+def test_worker_can_use_its_own_lease() -> None:
     async def test(users: Users) -> None:
-        lease = await users.worker._client.lease_grant(TTL)
-        await join(users.worker, Queue, lease.id)
-        await use(users.worker, lease.id)
+        for use in USES:
+            lease = await users.worker._client.lease_grant(TTL)
+            await join(users.worker, Queue, lease.id)
+            await use(users.worker, lease.id)
 
     with_users(test)
 
@@ -255,23 +257,21 @@ def test_each_spelling_of_a_join_is_checked(template: str) -> None:
     with_users(test)
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    ["", "[]", "{}", "[true]", '["1", "node", 1, []]', "[1," + "[" * 50_000, "[0" + ",0" * 50_000 + "]"],
-    ids=["nothing", "array", "object", "bool", "text", "deep", "long"],
-)
 def test_join_without_a_usable_lease_is_refused_without_decoding_all_arguments(
-    arguments: str, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    deep, long = "[1," + "[" * 50_000, "[0" + ",0" * 50_000 + "]"
+
     async def test(users: Users) -> None:
         monkeypatch.setattr(Function, "decode_arguments", lambda *_: pytest.fail("decoded"))
-        response = await send_joins(users.worker, [arguments])
-        assert len(response.groups[0].failures) == 1
+        for arguments in ("", "[]", "{}", "[true]", '["1", "node", 1, []]', deep, long):
+            response = await send_joins(users.worker, [arguments])
+            assert len(response.groups[0].failures) == 1, arguments[:30]
 
     with_users(test)
 
 
-@pytest.mark.parametrize(("padding", "count"), [(300_000, 1), (0, 1024)], ids=["bytes", "calls"])
+@pytest.mark.parametrize(("padding", "count"), [(300_000, 1), costly(0, 1024)], ids=["bytes", "calls"])
 def test_leader_checks_a_bounded_amount_of_joins_in_one_step(
     padding: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,10 +94,9 @@ class Server:
             await self._run([*DATA, *section.data])
             await self._run(_v2_users() if section.api == "v2" else _users())
             violations = []
-            seen = set()
-            for row in section.rows:
-                violations += [f"{row}: {text}" async for text in self._check_row(row, row.name not in seen)]
-                seen.add(row.name)
+            for position, row in enumerate(section.rows):
+                attempts = list(_attempts(row, section.rows[:position]))
+                violations += [f"{row}: {text}" async for text in self._check_row(row, attempts)]
             return violations
         finally:
             for port in (self._plain, *self._tls.values()):
@@ -125,10 +124,9 @@ class Server:
         self._tokens["revoked token"] = self._tokens.pop("former")
         await self.as_root("Auth/UserChangePassword", {"name": "former", "password": "former"})
 
-    async def _check_row(self, row: Row, is_first: bool) -> AsyncIterator[str]:
+    async def _check_row(self, row: Row, attempts: list[tuple[str, str]]) -> AsyncIterator[str]:
         """Send a row as all callers that it denies, and then as those that it allows."""
         variant = row.in_etcd if self._is_etcd and row.in_etcd else Difference(row.allowed, "")
-        attempts = list(_attempts(row, is_first))
         if self._is_etcd:  # see ANONYMOUS_AT_GATEWAY; ``test_etcd_differential.py`` has these, without TLS
             attempts = [attempt for attempt in attempts if attempt[0] != "anonymous" or "/" not in attempt[1]]
         successes = [attempt for attempt in attempts if self._identity(row, *attempt) in variant.allowed]
@@ -238,12 +236,15 @@ class Server:
         return await port.gateway(channel, method, request, token, row.count)
 
 
-def _attempts(row: Row, is_first: bool) -> Iterator[tuple[str, str]]:
+def _attempts(row: Row, earlier: Sequence[Row]) -> Iterator[tuple[str, str]]:
     """Yield each caller with each channel: gRPC, plain HTTP, or a path of the gateway.
 
-    Only the first row of a name has all combinations. A bad certificate ends the connection before any
-    request, and the gateway passes every request to the handlers of gRPC.
+    The gateway passes every request to the handlers of gRPC, so only the first row of a name has all
+    combinations. A bad certificate ends the connection before any request, so only a section's first RPC
+    and its first HTTP request have those callers.
     """
+    is_first = all(other.name != row.name for other in earlier)
+    omitted = BAD_CERTIFICATES if any(other.is_rpc == row.is_rpc for other in earlier) else ()
     channels = [_HTTP]
     if row.is_rpc:
         method = method_of(row.name)
@@ -256,7 +257,7 @@ def _attempts(row: Row, is_first: bool) -> Iterator[tuple[str, str]]:
         if position >= (2 if is_first else 1):
             callers = ["anonymous", "partial-reader", "root"]
         else:
-            callers = [caller for caller in CALLERS if is_first or caller not in BAD_CERTIFICATES]
+            callers = [caller for caller in CALLERS if caller not in omitted]
         yield from ((caller, channel) for caller in callers)
 
 

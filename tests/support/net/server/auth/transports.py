@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import trio
@@ -12,13 +13,15 @@ from google.protobuf.json_format import MessageToJson, ParseDict
 from google.protobuf.message import Message
 
 from tercet.core.rpc_errors import Status
-from tercet.core.wire.grpc import MessageReader
-from tercet.core.wire.services import Method
+from tercet.core.wire.grpc import MessageReader, frame_message
+from tercet.core.wire.http2.frames import ErrorCode
+from tercet.core.wire.services import METHODS, Method
+from tercet.net.client.rpc.framing import ClientFraming
 from tercet.net.tls.connection import TlsConnection
 from tercet.net.world import Connection, World
 
 from tests.support.e2e.processes import HOST
-from tests.support.net.server import http_harness, raw_client
+from tests.support.net.server import http_harness
 
 
 class Result(NamedTuple):
@@ -30,6 +33,7 @@ class Result(NamedTuple):
 
 
 CLOSED = Result(-1, "the server has closed the connection")
+_AUTH_STATUS = METHODS["/etcdserverpb.Auth/AuthStatus"]
 
 
 class _Closed(OSError):
@@ -50,6 +54,52 @@ class _RaisesAtEnd:
         raise _Closed
 
 
+@dataclass
+class _Call:
+    stream: int
+    method: Method
+    reader: MessageReader = field(default_factory=lambda: MessageReader(1 << 30, ""))
+    headers: dict[str, str] = field(default_factory=dict)  # and trailers
+    responses: list[Any] = field(default_factory=list)
+    has_ended: bool = False
+
+
+class _GrpcClient:
+    """One connection. The table sends thousands of requests, for which ``h2`` is too slow."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._framing = ClientFraming("test")
+        self._calls: dict[int, _Call] = {}
+
+    async def begin(self, method: Method, request: Message, metadata: tuple[tuple[str, str], ...]) -> _Call:
+        stream = self._framing.open(method.path, metadata)
+        data = frame_message(request.SerializeToString())
+        assert self._framing.send(stream, data, not method.client_streaming) == len(data)
+        call = self._calls[stream] = _Call(stream, method)
+        await self._connection.send_all(self._framing.take_output())
+        return call
+
+    def cancel(self, call: _Call) -> None:
+        """Reset the call's stream with the next request, if it is still open."""
+        self._framing.reset(call.stream, ErrorCode.CANCEL)
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            if output := self._framing.take_output():
+                await self._connection.send_all(output)
+            events: list[Any] = self._framing.receive(await self._connection.receive(65536))
+            for kind, stream, value in events:
+                if kind == "data":
+                    call = self._calls[stream]
+                    call.responses += map(call.method.response.FromString, call.reader.feed(value))
+                    self._framing.replenish_window(stream, 0)
+                elif kind == "headers":
+                    self._calls[stream].headers |= {name.decode(): text.decode() for name, text in value}
+                elif kind == "end":
+                    self._calls[stream].has_ended = True
+
+
 class Port:
     """A client of one port. It keeps one connection for gRPC, and one for unary HTTP requests.
 
@@ -62,7 +112,7 @@ class Port:
         self._number = number
         self._context = context
         self._connections: list[Connection] = []
-        self._grpc: raw_client.Client | None = None
+        self._grpc: _GrpcClient | None = None
         self._http: http_harness.Client | None = None
 
     def close(self) -> None:
@@ -109,23 +159,16 @@ class Port:
         return _RaisesAtEnd(connection)
 
     async def _call_grpc(self, method: Method, request: Message, token: str, count: int) -> Result:
-        client = self._grpc = self._grpc or raw_client.Client(await self._connect("h2"))
-        metadata = [("token", token)] if token else []
-        message = request.SerializeToString()
-        stream = await client.begin(method.path, *metadata, message=message, end=not method.client_streaming)
-
-        def responses() -> list[Any]:
-            messages = MessageReader(1 << 30, "").feed(client.data.get(stream, b""))
-            return [method.response.FromString(message) for message in messages]
-
-        await client.until(lambda: stream in client.ended or _has_enough(responses(), count))
-        if stream not in client.ended:
+        client = self._grpc = self._grpc or _GrpcClient(await self._connect("h2"))
+        call = await client.begin(method, request, (("token", token),) if token else ())
+        await client.until(lambda: call.has_ended or _has_enough(call.responses, count))
+        if not call.has_ended:
             # A rejected watch keeps its stream. Any event that it leaks arrives during this call.
-            await client.finish(await client.begin("/etcdserverpb.Auth/AuthStatus", message=b""))
-        if stream not in client.ended:
-            client.h2.reset_stream(stream)
-        status = client.status[stream]
-        return _result(int(status.get("grpc-status", 0)), status.get("grpc-message", ""), responses())
+            later = await client.begin(_AUTH_STATUS, _AUTH_STATUS.request(), ())
+            await client.until(lambda: later.has_ended)
+        client.cancel(call)
+        status = call.headers
+        return _result(int(status.get("grpc-status", 0)), status.get("grpc-message", ""), call.responses)
 
     async def _request(self, verb: str, path: str, body: bytes, headers: Sequence[str]) -> tuple[int, bytes]:
         client = self._http = self._http or http_harness.Client(await self._connect("http/1.1"))
