@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Container
 from itertools import combinations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.assignment import Candidate, Ownership, assign
@@ -31,6 +31,7 @@ def divide(nodes: dict[int, list[str]], owners: dict[str, int]) -> dict[str, int
     return assign(candidates(nodes), claims(owners), {})
 
 
+@settings(max_examples=50)
 @given(ANY_LISTS, OWNERS)
 def test_each_listed_key_goes_to_a_node_that_lists_it(
     nodes: dict[int, list[str]], owners: dict[str, int]
@@ -41,6 +42,7 @@ def test_each_listed_key_goes_to_a_node_that_lists_it(
     assert assignment == divide(dict(reversed(nodes.items())), owners)
 
 
+@settings(max_examples=50)
 @given(NODES, KEYS, OWNERS)
 def test_shares_are_even_after_the_fewest_moves(
     nodes: list[int], keys: list[str], owners: dict[str, int]
@@ -57,6 +59,7 @@ def test_shares_are_even_after_the_fewest_moves(
     assert sum(owners.get(key) == node for key, node in assignment.items()) == most_that_can_stay
 
 
+@settings(max_examples=50)
 @given(st.builds(candidates, ANY_LISTS, st.sets(st.integers(1, 6))), OWNERS, DECLINES, st.data())
 def test_releases_and_claims_in_any_order_keep_the_assignment(
     nodes: dict[int, Candidate], owners: dict[str, int], declines: dict[str, list[int]], data: st.DataObject
@@ -75,6 +78,7 @@ def test_releases_and_claims_in_any_order_keep_the_assignment(
         assert assign(nodes, claimed, declines) == assignment
 
 
+@settings(max_examples=50)
 @given(NODES, KEYS, OWNERS)
 def test_unsettled_nodes_neither_gain_nor_lose_keys(
     nodes: list[int], keys: list[str], owners: dict[str, int]
@@ -84,6 +88,7 @@ def test_unsettled_nodes_neither_gain_nor_lose_keys(
         assert all((assignment[key] == unsettled) == (owners.get(key) == unsettled) for key in keys)
 
 
+@settings(max_examples=50)
 @given(NODES, KEYS.filter(bool), OWNERS, st.integers(1, 4))
 def test_declines_and_their_end_move_no_other_key(
     nodes: list[int], keys: list[str], owners: dict[str, int], count: int

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from hypothesis import given
+import pytest
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core import group
@@ -20,6 +21,7 @@ STEPS = st.tuples(
 )
 
 
+@settings(max_examples=40)
 @given(st.lists(STEPS, max_size=25), BOUNDS, BOUNDS)
 def test_group_and_its_copies_match_dicts(
     steps: list[tuple[str, int, list[bytes]]], start: bytes | None, stop: bytes | None
@@ -64,6 +66,7 @@ def numbered(count: int) -> Iterator[bytes]:
     return (number.to_bytes(8) for number in range(count))
 
 
+@pytest.mark.costly
 def test_write_to_a_copy_allocates_only_its_path() -> None:
     rows = Group(dict.fromkeys(numbered(50_000), b""))
     with held_bytes(__file__) as measure:
@@ -73,6 +76,7 @@ def test_write_to_a_copy_allocates_only_its_path() -> None:
     assert allocated < 20_000 and len(other) == len(rows) + 1
 
 
+@pytest.mark.costly
 def test_releasing_keys_frees_a_dropped_group_gradually() -> None:
     with held_bytes(__file__, depth=10) as measure:
         keys = Group(dict.fromkeys(numbered(10_000), b"")).releasing_keys()

@@ -109,7 +109,7 @@ def test_histories_do_not_mix_after_a_majority_has_lost_its_disks() -> None:
         assert violation_after_lost_majority(seed) in ("", "corruption"), seed  # Raft notices some lost disks
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "planted", "violation"),
     [

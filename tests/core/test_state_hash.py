@@ -129,6 +129,7 @@ def test_a_restarted_member_has_the_hash_of_one_that_applied_the_log() -> None:
     assert hashes(restarted(populated())) == hashes(populated())
 
 
+@pytest.mark.costly
 def test_the_hash_does_not_depend_on_the_python_hash_seed() -> None:
     seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     done = subprocess.run(

@@ -41,6 +41,7 @@ def test_complete_trace_verifies(data: bytes) -> None:
     assert trace.name_of(2) == "n2"
 
 
+@pytest.mark.costly
 def test_truncated_trace_yields_a_valid_prefix(data: bytes) -> None:
     whole = read_trace(data)
     for size in range(len(data) - 3000, len(data), 71):

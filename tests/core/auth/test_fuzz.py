@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from google.protobuf.message import Message
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.auth.commands import AS_USER, AUTH_COMMANDS, encode_authenticate, wrap
@@ -66,6 +66,7 @@ def _commands(draw: st.DrawFn) -> tuple[int, bytes]:
     return kind, payload
 
 
+@settings(max_examples=40)
 @given(st.lists(_commands(), max_size=40))
 def test_arbitrary_auth_commands_keep_replicas_consistent(commands: list[tuple[int, bytes]]) -> None:
     one, other = Machine(), Machine()

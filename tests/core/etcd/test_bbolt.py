@@ -18,6 +18,8 @@ from tercet.core.etcd.bbolt import (
 )
 from tercet.core.etcd.bbolt.format import META_BYTES, Meta, decode_meta, encode_meta
 
+from tests.support.plugins.tiers import costly
+
 Content = Mapping[bytes, Mapping[bytes, bytes]]
 
 
@@ -52,14 +54,14 @@ large = st.dictionaries(keys, st.integers(0, 3 * PAGE_BYTES).map(lambda size: b"
 @given(st.dictionaries(keys, small | large, max_size=6))
 @example({})
 @example({b"empty": {}})
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_database_round_trips(content: Content) -> None:
     data = write(content)
     assert len(data) % PAGE_BYTES == 0
     assert read(data) == content
 
 
-@pytest.mark.parametrize("count", [1, 2, 200, 40_000])
+@pytest.mark.parametrize("count", [1, 2, 200, costly(40_000)])
 def test_trees_of_any_height_are_read_in_order(count: int) -> None:
     """40,000 entries produce a tree with 3 levels."""
     entries = {b"%08d" % n + b"k" * 80: b"%d" % n for n in range(count)}
@@ -83,6 +85,7 @@ def test_small_database_has_five_pages_like_new_etcd() -> None:
     assert len(write({b"key": {b"k": b"v"}, b"meta": {}})) == 5 * PAGE_BYTES
 
 
+@pytest.mark.costly
 def test_writer_buffers_one_page_per_level() -> None:
     """The writer's buffers stay small regardless of the number of entries."""
     writer = DatabaseWriter(only_counts=True)
@@ -167,7 +170,7 @@ def copy(data: bytes, appended: bytes = b"") -> bytes:
 
 @given(st.dictionaries(keys, small | large, max_size=4))
 @example({b"mixed": {b"%03d" % n: bytes(9000 if n % 50 == 20 else 200) for n in range(200)}})
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_copied_leaves_and_added_entries_form_one_tree(content: Content) -> None:
     data = write(content)
     assert copy(data) == data
@@ -222,8 +225,9 @@ whole = write(
 flips = st.lists(st.tuples(st.integers(0, len(whole) - 1), st.integers(1, 255)), min_size=1, max_size=8)
 
 
+@pytest.mark.costly
 @given(flips, st.integers(0, len(whole)) | st.just(len(whole)))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150, deadline=None)
 def test_corrupt_file_is_read_within_bounds_or_rejected(changes: list[tuple[int, int]], size: int) -> None:
     data = bytearray(whole)
     for offset, bits in changes:

@@ -149,6 +149,7 @@ def test_restore_rejects_invalid_state(lease: StoredLease) -> None:
         restored(data)
 
 
+@pytest.mark.costly
 def test_measured_layout_is_exact_around_a_full_page() -> None:
     """The sizes, which are computed without the values, count a tombstone and omit a compacted record."""
     state = msgspec.structs.replace(EtcdState(), compacted=3)

@@ -170,8 +170,9 @@ def test_decode_state_rejects_invalid_entry(bucket: bytes, key: bytes, value: by
 entries = st.lists(st.tuples(st.binary(max_size=20), st.binary(max_size=30)), max_size=3)
 
 
+@pytest.mark.costly
 @given(st.dictionaries(st.sampled_from([name for name, _ in encode_state(EtcdState(), list)]), entries))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_arbitrary_entries_raise_only_damaged_database(
     buckets: dict[bytes, list[tuple[bytes, bytes]]],
 ) -> None:

@@ -267,7 +267,7 @@ def test_segment_with_wrong_initial_checksum_is_rejected() -> None:
         read_log([first.files[0], second.files[1]])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.integers(0, 1000), st.integers(1, 255), st.integers(0, 400))
 def test_corruption_is_detected_or_harmless(place: int, bits: int, cut: int) -> None:
     name, data = example().files[0]

@@ -79,6 +79,7 @@ OPERATIONS: dict[str, Callable[[int], Op]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_large_transaction_is_validated_and_applied_in_short_steps(name: str) -> None:
     machine, request = prepared(b"a", b"c"), nested(OPERATIONS[name])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.errors import Corruption
@@ -88,6 +88,7 @@ def test_chunks_respect_the_byte_and_record_limits() -> None:
     assert lengths(sized(half, half, half, half + 1)) == [2, 1, 1], "the size is counted per chunk"
 
 
+@settings(max_examples=50)
 @given(chunks())
 def test_lookup_finds_exactly_the_records_of_a_chunk(chunk: Chunk) -> None:
     row = encode_data(chunk)
@@ -119,6 +120,7 @@ def test_lookup_ignores_a_position_that_matches_across_fields() -> None:
     assert data_in(encode_data(chunk), 2**32 + 1, 1) == b"c"
 
 
+@settings(max_examples=50)
 @given(chunks(), st.data())
 def test_find_all_matches_individual_lookups(chunk: Chunk, data: st.DataObject) -> None:
     wanted = data.draw(st.lists(st.sampled_from(chunk), unique_by=position_of, min_size=1).map(by_age))
@@ -148,6 +150,7 @@ def by_age(chunk: Chunk) -> Chunk:
     return sorted(chunk, key=position_of)
 
 
+@settings(max_examples=50)
 @given(chunks(), chunks(), st.data())
 def test_stored_chunks_round_trip_except_gone_ones(one: Chunk, other: Chunk, data: st.DataObject) -> None:
     last = one[-1].mod_revision

@@ -23,6 +23,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.checkers.state_dump import dump
 
 from tests.support.core.applied_body import body_of
+from tests.support.plugins.tiers import nightly_except
 
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 KEYS = 40
@@ -153,7 +154,8 @@ def applied(machine: Machine, entry: Entry) -> ApplyResult:
     return result
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", nightly_except(range(12), range(4)))
 def test_incremental_apply_is_equivalent_and_atomic(seed: int) -> None:
     log = entries(random.Random(seed))
     reference = Machine()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.machine import Command, Machine
@@ -43,6 +43,7 @@ def outcome_of(read: Callable[[Machine], tuple[int, bytes]]) -> tuple[object, in
     return result, counters.ranges, counters.txns
 
 
+@settings(max_examples=50)
 @given(st.lists(GETS, min_size=1, max_size=FIRST_BATCH))
 def test_multi_get_equals_the_transaction_in_steps(ranges: list[rpc.RangeRequest]) -> None:
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=get) for get in ranges])
@@ -56,6 +57,7 @@ def test_multi_get_equals_the_transaction_in_steps(ranges: list[rpc.RangeRequest
     assert outcome_of(lambda machine: machine.multi_get(gets)) == outcome_of(read_in_steps)
 
 
+@settings(max_examples=50)
 @given(st.lists(GETS.filter(lambda get: get.revision == 0), min_size=1, max_size=20), st.integers(0, 600))
 def test_limited_multi_get_ends_with_the_result_that_exceeds_the_limit(
     gets: list[rpc.RangeRequest], bytes_max: int

@@ -24,6 +24,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.watcher import Watcher
 
+from tests.support.plugins.tiers import nightly_except
+
 
 def everything(**fields: Any) -> rpc.RangeRequest:
     return rpc.RangeRequest(key=b"\0", range_end=b"\0", **fields)
@@ -86,7 +88,7 @@ def requests(rng: random.Random, store: Store) -> rpc.RangeRequest:
     )
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", nightly_except(range(150), range(60)))
 def test_paged_range_reflects_the_revision_of_its_first_step(seed: int) -> None:
     rng = random.Random(seed)
     store = filled(rng)
@@ -99,7 +101,7 @@ def test_paged_range_reflects_the_revision_of_its_first_step(seed: int) -> None:
     assert b"".join(parts) == expected, request
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", nightly_except(range(60), range(30)))
 def test_paged_hash_reflects_the_state_at_its_first_step(seed: int) -> None:
     rng = random.Random(seed)
     store = filled(rng)

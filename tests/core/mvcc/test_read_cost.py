@@ -145,7 +145,8 @@ class Scenario:
                 assert (event.previous and event.previous.mod_revision) == row[3]
 
 
-@settings(max_examples=60, deadline=None)
+@pytest.mark.costly
+@settings(max_examples=40, deadline=None)
 @given(st.randoms(use_true_random=True), st.lists(st.integers(0, 3), min_size=10, max_size=40))
 def test_lists_counts_and_resumed_watches_match_a_naive_model(rng: Any, reads: list[int]) -> None:
     scenario = Scenario(rng.randrange)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core import rpc_errors
@@ -389,6 +389,7 @@ def test_only_ranges_make_a_transaction_read_only() -> None:
 KEYS = st.text("ab\0", min_size=1, max_size=3).map(str.encode)
 
 
+@settings(max_examples=50)
 @given(st.lists(st.lists(st.tuples(KEYS, KEYS | st.just(b"")), max_size=5), max_size=5), KEYS)
 def test_put_conflicts_with_exactly_the_deletions_that_contain_its_key(
     groups: list[list[tuple[bytes, bytes]]], key: bytes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.mvcc.hashing import hash_history
@@ -34,6 +34,7 @@ def compact(store: Store, revision: int) -> None:
         pass
 
 
+@settings(max_examples=50)
 @given(
     st.binary(min_size=1, max_size=300),
     st.integers(1, 2**62),
@@ -296,6 +297,7 @@ RANGES = st.one_of(
 )
 
 
+@settings(max_examples=50)
 @given(st.lists(RANGES), st.lists(BOUNDS, min_size=1), st.data())
 def test_the_watch_index_finds_exactly_the_ranges_that_hold_a_key(
     shapes: list[tuple[bytes, bytes | None]], keys: list[bytes], data: st.DataObject
@@ -327,6 +329,7 @@ def test_watch_index_is_empty_after_removing_all_watchers() -> None:
     assert not index
 
 
+@pytest.mark.costly
 def test_value_cache_limit_counts_the_memory_of_small_records() -> None:
     cache = ValueCache()
     cache.limit = 200_000

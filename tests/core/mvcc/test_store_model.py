@@ -185,4 +185,4 @@ class StoreAgainstTwin(RuleBasedStateMachine):
 
 
 StoreAgainstTwin.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestStoreAgainstModel = StoreAgainstTwin.TestCase
+TestStoreAgainstModel = pytest.mark.costly(StoreAgainstTwin.TestCase)

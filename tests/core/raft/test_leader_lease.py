@@ -123,6 +123,7 @@ class DriftingCluster:
                         )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("block", [0, nightly(1)])
 def test_lease_is_safe_within_the_drift_bound(block: int) -> None:
     """With promises of 10 ticks and leases of 5, clocks may run 9/5 times as fast as the leader's."""
@@ -176,6 +177,7 @@ def test_lease_is_safe_when_settings_differ_and_change_at_restarts() -> None:
     assert list(stale_reads_with_mixed_settings()) == []
 
 
+@pytest.mark.costly
 def test_lease_from_the_own_timeout_is_unsafe_when_settings_differ() -> None:
     with MUTATIONS["lease-from-own-timeout"].apply():
         assert next(stale_reads_with_mixed_settings(), None) is not None

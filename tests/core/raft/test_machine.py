@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -206,4 +207,4 @@ class RaftMachine(RuleBasedStateMachine):
 RaftMachine.TestCase.settings = settings(
     max_examples=60, stateful_step_count=60, deadline=None, suppress_health_check=list(HealthCheck)
 )
-TestRaftMachine = RaftMachine.TestCase
+TestRaftMachine = pytest.mark.costly(RaftMachine.TestCase)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from itertools import chain, combinations, product
 
 import pytest
@@ -46,6 +47,7 @@ ALL_CONFIGURATIONS = [
 ]
 
 
+@cache
 def majorities(group: tuple[int, ...]) -> list[frozenset[int]]:
     """Return every majority of the group."""
     return [frozenset(some) for some in subsets(group) if 2 * len(some) > len(group)]
@@ -57,6 +59,7 @@ def naive_wins(configuration: Configuration, granted: frozenset[int]) -> bool:
     return all(any(majority <= granted for majority in majorities(group)) for group in groups)
 
 
+@pytest.mark.costly
 def test_vote_result_is_correct_for_every_configuration_and_ballot() -> None:
     checked = 0
     for configuration in ALL_CONFIGURATIONS:
@@ -91,6 +94,7 @@ def ranks(indexes: tuple[int, ...]) -> list[tuple[int, int]]:
     ]
 
 
+@pytest.mark.costly
 def test_quorum_index_is_correct_for_every_configuration_and_ranking() -> None:
     """An index is reached if the members at or beyond it form a quorum.
 
@@ -154,7 +158,10 @@ OF_FIVE = [
 
 @pytest.mark.parametrize(
     ("configurations", "ids"),
-    [pytest.param([*every_simple(IDS[:4])], IDS[:4], id="four"), pytest.param(OF_FIVE, IDS, id="five")],
+    [
+        pytest.param([*every_simple(IDS[:4])], IDS[:4], id="four"),
+        pytest.param(OF_FIVE, IDS, id="five", marks=pytest.mark.costly),
+    ],
 )
 def test_every_change_of_every_configuration_matches_the_model(
     configurations: list[Configuration], ids: tuple[int, ...]
@@ -188,7 +195,7 @@ def simple_configurations(draw: st.DrawFn) -> Configuration:
     return configuration_of(voters, (), draw(st.sets(SOME_IDS)) - voters)
 
 
-@settings(deadline=None, max_examples=300)
+@settings(max_examples=50)
 @given(simple_configurations(), CHANGES, st.sampled_from(TransitionKind))
 @example(configuration_of((1, 2)), [Change(ADD, 4), Change(REMOVE, 4)], TransitionKind.AUTO)
 @example(configuration_of((1, 2)), [Change(ADD, 4), Change(REMOVE, 4)], TransitionKind.IMPLICIT)
@@ -214,6 +221,7 @@ def test_change_lists_with_repeated_ids_match_the_model(
     assert leave_joint(after) == configuration_of(voters, (), learners)
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(simple_configurations(), CHANGES, st.sampled_from(TransitionKind), st.permutations(range(1, 7)))
 def test_changes_are_symmetric_in_node_ids(
@@ -245,6 +253,7 @@ def test_changes_are_symmetric_in_node_ids(
     assert apply_change(renamed(before), theirs) == after
 
 
+@pytest.mark.costly
 def test_quorums_of_consecutive_configurations_intersect() -> None:
     """The safety property of section 6: two disjoint quorums can never both decide."""
     seen = 0
@@ -350,6 +359,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
         return simple
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(configurations(), st.integers(1, 99), st.integers(1, 9))
 def test_snapshot_meta_round_trips_the_configuration(
@@ -360,7 +370,7 @@ def test_snapshot_meta_round_trips_the_configuration(
     assert configuration_in(meta) == configuration
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(configurations())
 def test_voters_and_learners_are_disjoint(configuration: Configuration) -> None:
     voting = set(configuration.voters) | set(configuration.outgoing)

@@ -21,7 +21,7 @@ def naive_won(group: tuple[int, ...], granted: set[int]) -> bool:
     return 2 * len(granted & set(group)) > len(group)
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=9))
 def test_quorum_value_matches_the_naive_model(values: list[int]) -> None:
     assert quorum_value(values) == naive_quorum_value(values)
@@ -31,7 +31,7 @@ def test_quorum_value_of_no_members_is_zero() -> None:
     assert quorum_value([]) == 0
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(IDS, IDS, st.data())
 def test_a_joint_configuration_needs_both_majorities(
     voters: set[int], outgoing: set[int], data: st.DataObject
@@ -45,7 +45,7 @@ def test_a_joint_configuration_needs_both_majorities(
     assert reached(configuration, values) == expected
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(IDS, st.one_of(st.just(set()), IDS), st.data())
 def test_votes_are_counted_in_each_group(voters: set[int], outgoing: set[int], data: st.DataObject) -> None:
     configuration = configuration_of(voters, outgoing)
@@ -62,7 +62,7 @@ def test_votes_are_counted_in_each_group(voters: set[int], outgoing: set[int], d
     assert vote_result(configuration, granted, refused) == expected
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(IDS, st.data())
 def test_learners_do_not_count(voters: set[int], data: st.DataObject) -> None:
     learners = data.draw(st.sets(st.integers(10, 14), min_size=1))

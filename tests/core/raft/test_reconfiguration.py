@@ -253,6 +253,7 @@ class Cluster:
             assert read.read_index >= self.reads[read.context]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("block", nightly_except(range(4), [0]))
 def test_invariants_hold_under_random_reconfiguration(block: int) -> None:
     seen: dict[str, int] = {}

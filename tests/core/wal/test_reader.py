@@ -153,6 +153,7 @@ def random_segments(rng: random.Random) -> list[Log]:
     return logs
 
 
+@pytest.mark.costly
 def test_skipping_a_damaged_record_yields_the_exact_vote_and_a_suffix_of_the_entries() -> None:
     rng = random.Random(1)
     skipped_count = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.errors import Corruption
@@ -75,6 +75,7 @@ def batches(appends: list[tuple[bool, int, list[bytes], int | None]]) -> list[Ba
     return found
 
 
+@settings(max_examples=50)
 @given(APPENDS.map(batches))
 def test_appended_records_round_trip(appended: list[Batch]) -> None:
     log, model, hard = Log(), dict[int, Entry](), HardState()

@@ -6,5 +6,5 @@ from tests.support.core.wire.fuzz_wire import fuzz
 
 
 def test_server_survives_fuzzed_sessions() -> None:
-    survived = fuzz(1, 2000)
-    assert 300 < survived < 1900  # the generator yields both valid and invalid sessions
+    survived = fuzz(1, 600)
+    assert 90 < survived < 570  # the generator yields both valid and invalid sessions

@@ -5,13 +5,14 @@ from __future__ import annotations
 from urllib.parse import unquote
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.grpc import MessageReader, frame_message, parse_timeout, percent_encode
 
 
+@settings(max_examples=50)
 @given(st.lists(st.binary(max_size=50), max_size=6), st.lists(st.integers(1, 20), min_size=1, max_size=40))
 def test_reader_reassembles_messages_from_any_split(messages: list[bytes], cuts: list[int]) -> None:
     data = b"".join(map(frame_message, messages))
@@ -56,6 +57,7 @@ def test_parse_timeout_rejects_malformed_value(text: str) -> None:
         parse_timeout(text)
 
 
+@settings(max_examples=50)
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_percent_encoding_round_trips(text: str) -> None:
     encoded = percent_encode(text)

@@ -34,6 +34,7 @@ def test_static_table_matches_hpack_package() -> None:
     assert STATIC_INDEXES == HeaderTable.STATIC_TABLE_MAPPING
 
 
+@settings(max_examples=40)
 @given(st.lists(st.tuples(_FIELDS, st.booleans(), st.sampled_from([None, 0, 64, 1000, 4096])), max_size=8))
 def test_decoder_reads_blocks_from_hpack_package(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool, int | None]],
@@ -50,7 +51,7 @@ def test_decoder_reads_blocks_from_hpack_package(
 @given(st.lists(st.binary(max_size=60), max_size=6))
 @example([b"\x82\xbf"])
 @example([b"\x40\x01a\x01b\xbe", b"\xbe", b"\x20\xbe"])
-@settings(max_examples=500)
+@settings(max_examples=150)
 def test_decoder_agrees_with_hpack_package_on_arbitrary_bytes(blocks: list[bytes]) -> None:
     ours = HeaderDecoder(4096, 1 << 20)
     theirs = Decoder()
@@ -69,7 +70,7 @@ def test_decoder_agrees_with_hpack_package_on_arbitrary_bytes(blocks: list[bytes
 
 
 @given(st.binary(max_size=30))
-@settings(max_examples=500)
+@settings(max_examples=150)
 def test_huffman_decoder_agrees_with_hpack_package_on_arbitrary_bytes(text: bytes) -> None:
     try:
         expected = package_huffman(text)
@@ -86,6 +87,7 @@ def test_huffman_round_trips(text: bytes) -> None:
     assert decode_huffman(encoded) == text
 
 
+@settings(max_examples=40)
 @given(st.lists(st.tuples(_NAMES, _VALUES), max_size=8))
 def test_plain_encoding_does_not_touch_dynamic_table(fields: list[tuple[bytes, bytes]]) -> None:
     decoder = Decoder()

@@ -39,6 +39,7 @@ from tests.support.core.wire.http2_tools import (
     split_frames,
     window,
 )
+from tests.support.plugins.tiers import nightly_except
 
 
 def _unary(events: list[Event]) -> UnaryRequest:
@@ -67,7 +68,7 @@ def _replay(data: bytes, size: int) -> tuple[list[tuple[object, ...]], bytes, st
     return seen, server.take_output(), server.reason
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", nightly_except(range(150), range(30)))
 def test_input_splitting_does_not_affect_events_or_output(seed: int) -> None:
     rng = random.Random(seed)
     data = fuzz_wire.session_bytes(rng)

@@ -159,6 +159,7 @@ def test_responses_reset_ping_strikes() -> None:
     assert not client.server.closed
 
 
+@pytest.mark.costly
 def test_cancellations_are_allowed_when_matched_by_responses() -> None:
     client = Client()
     for number in range(20_000):

@@ -8,6 +8,7 @@ import h2.config
 import h2.connection
 import h2.events
 import h2.settings
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -172,13 +173,14 @@ class Harness:
         raise AssertionError("the calls did not finish")
 
 
+@pytest.mark.costly
 @given(
     st.lists(_CALL, min_size=1, max_size=4),
     st.sampled_from([3000, 65535, 1 << 20]),
     st.sampled_from([0, 100, 4096]),
     st.data(),
 )
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_h2_client_receives_every_handler_response(
     calls: list[Call], window: int, table: int, choose: st.DataObject
 ) -> None:

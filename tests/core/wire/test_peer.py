@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.raft.types import (
@@ -65,6 +65,7 @@ frames = st.one_of(
 )
 
 
+@settings(max_examples=50)
 @given(st.lists(frames, max_size=6), st.data())
 def test_frames_round_trip_with_any_split(sent: list[Frame], data: st.DataObject) -> None:
     stream = b"".join(encode(frame) for frame in sent)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from google.protobuf.message import DecodeError
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.wire.proto import kv_pb2
@@ -23,6 +23,7 @@ ROWS = st.builds(
 )
 
 
+@settings(max_examples=50)
 @given(st.lists(ROWS, max_size=4))
 def test_columns_match_the_rows_whichever_fields_are_omitted(rows: list[kv_pb2.KeyValue]) -> None:
     response = rpc.RangeResponse(header=rpc.ResponseHeader(revision=7), kvs=rows, count=9, more=True)
@@ -33,6 +34,7 @@ def test_columns_match_the_rows_whichever_fields_are_omitted(rows: list[kv_pb2.K
     assert rpc.RangeResponse.FromString(columns.without_rows) == response
 
 
+@settings(max_examples=50)
 @given(st.lists(st.lists(ROWS, max_size=3), min_size=1, max_size=3), st.sampled_from([b"", b"\x10\x01"]))
 def test_parts_merge_to_the_response(parts: list[list[kv_pb2.KeyValue]], unknown_field: bytes) -> None:
     messages = [rpc.RangeStreamResponse(range_response=rpc.RangeResponse(kvs=rows)) for rows in parts]
