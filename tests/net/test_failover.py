@@ -16,6 +16,7 @@ from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import cut, leader_of, url
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 #: A simulated cluster would draw these at random.
@@ -39,7 +40,7 @@ async def seconds_until_elected(sim: SimWorld, cluster: Cluster, followers: list
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("members", "seed"), [(3, 1), (3, 2), (5, 3)])
+@pytest.mark.parametrize(("members", "seed"), [(3, 1), nightly(3, 2), nightly(5, 3)])
 def test_killed_leader_is_replaced_early_in_one_term(members: int, seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)
@@ -70,7 +71,7 @@ def test_election_waits_for_the_timeout(fault: str, options: dict[str, Any]) -> 
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("members", [3, nightly(5)])
 def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
     """All of its connections are reset together, and stay down for several heartbeats."""
 
@@ -90,6 +91,7 @@ def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
     in_cluster(test, members=members, **DEFAULTS)
 
 
+@pytest.mark.costly
 def test_followers_keep_a_connected_leader_whose_port_refuses_them() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)

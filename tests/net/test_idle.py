@@ -11,6 +11,8 @@ import trio
 import tercet
 from tercet.sim.world.host import CURRENT_PROCESS
 
+from tests.support.plugins.tiers import nightly
+
 PEERS = {name: name for name in ("n1", "n2", "n3")}
 SECONDS = 20
 
@@ -43,7 +45,7 @@ def enter(db: tercet.Client, block: str) -> AbstractAsyncContextManager[object]:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    ("block", "leader_max", "follower_max"), [("none", 68, 35), ("work", 108, 56), ("spread", 96, 55)]
+    ("block", "leader_max", "follower_max"), [("none", 68, 35), ("work", 108, 56), nightly("spread", 96, 55)]
 )
 def test_idle_member_takes_few_steps_per_second(block: str, leader_max: int, follower_max: int) -> None:
     """A heartbeat takes two steps on the follower, and its response two on the leader."""

@@ -19,6 +19,7 @@ from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
@@ -138,14 +139,14 @@ async def start_after_data_loss(sim: SimWorld, cluster: Cluster, follower: str) 
     [
         keys_and_watches,
         lease_renewals,
-        locks,
+        nightly(locks),
         state_machine_calls,
-        health_checks,
-        console,
-        traffic_report,
-        cluster_version_upgrade,
+        nightly(health_checks),
+        nightly(console),
+        nightly(traffic_report),
+        nightly(cluster_version_upgrade),
         transfer_at_shutdown,
-        start_after_data_loss,
+        nightly(start_after_data_loss),
     ],
 )
 def test_members_that_are_far_apart_support(check: Check) -> None:

@@ -29,6 +29,7 @@ from tests.support.simulated_cluster import in_cluster, run_checked
 _SERVICE = "/etcdserverpb.Maintenance/"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("method", ["Defragment", "Hash", "Snapshot"])
 def test_abandoned_call_loses_no_write(method: str) -> None:
     """Such a call needs a backend commit, which must not be cancelled once it has taken the changes."""
@@ -191,6 +192,7 @@ def test_restore_overwrites_nothing_but_a_request_to_found_a_cluster() -> None:
     in_cluster(test, members=1)
 
 
+@pytest.mark.costly
 def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         backend = cluster.parts["n1"].committer.backend

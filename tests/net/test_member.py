@@ -80,6 +80,7 @@ def test_leader_power_loss_keeps_acknowledged_writes_and_catches_up() -> None:
     in_cluster(test)
 
 
+@pytest.mark.costly
 def test_follower_holds_request_until_new_leader_is_elected() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         old = await leader_of(sim, cluster)
@@ -97,6 +98,7 @@ def test_follower_holds_request_until_new_leader_is_elected() -> None:
     in_cluster(test)
 
 
+@pytest.mark.costly
 def test_partitioned_leader_serves_no_writes_or_linearizable_reads() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         isolated = await leader_of(sim, cluster)

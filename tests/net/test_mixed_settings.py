@@ -17,6 +17,7 @@ from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import cut, leader_of
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster, run_checked
 
 PROMISE_FILE = "/data/member/vote-promise"
@@ -80,8 +81,7 @@ def test_leader_with_a_longer_timeout_serves_no_stale_read(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("lease", [True, False])
-@pytest.mark.parametrize("restarts", [1, 2])
+@pytest.mark.parametrize(("restarts", "lease"), [nightly(1, True), (1, False), (2, True), nightly(2, False)])
 def test_followers_keep_their_promise_across_restarts_with_a_shorter_timeout(
     lease: bool, restarts: int
 ) -> None:
@@ -112,6 +112,7 @@ def test_member_with_a_damaged_promise_does_not_start() -> None:
     in_cluster(test, read_only_lease=True)
 
 
+@pytest.mark.costly
 def test_all_members_apply_what_exceeds_their_own_request_limits() -> None:
     """n1 leads with small limits. The member that receives a request decides on it."""
     simulation = mixed_cluster(
@@ -137,6 +138,7 @@ def test_all_members_apply_what_exceeds_their_own_request_limits() -> None:
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 def test_leader_expires_a_v2_key_whose_path_exceeds_its_request_limit() -> None:
     simulation = mixed_cluster({"enable_v2": True}, n1={"max_request_bytes": 1000, "enable_v2": False})
     sim = simulation.sim

@@ -22,6 +22,7 @@ from tercet.sim.world.user_code import SimUserCode
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.membership import LOGIN, enable_auth
+from tests.support.plugins.tiers import nightly
 
 CALL_SECONDS = 0.1
 
@@ -108,7 +109,9 @@ def slow_calls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
-@pytest.mark.parametrize(("member", "burst", "is_keyed"), [(-1, 1, False), (0, 15, False), (0, 1, True)])
+@pytest.mark.parametrize(
+    ("member", "burst", "is_keyed"), [nightly(-1, 1, False), (0, 15, False), (0, 1, True)]
+)
 def test_overloaded_leader_runs_only_commands_that_succeed(member: int, burst: int, is_keyed: bool) -> None:
     async def test(env: ClusterEnv) -> None:
         async with connect(env, [followers_first(env)[member]]) as db:
@@ -128,7 +131,7 @@ def test_overloaded_leader_runs_only_commands_that_succeed(member: int, burst: i
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
-@pytest.mark.parametrize("method", ["query", "command"])
+@pytest.mark.parametrize("method", ["query", nightly("command")])
 def test_overloaded_embedded_member_keeps_its_goodput(method: str) -> None:
     async def scenario(world: tercet.SimulatedWorld) -> None:
         async with tercet.member("n1", machines=[Orders], timeout=2) as db:
@@ -144,6 +147,7 @@ def test_overloaded_embedded_member_keeps_its_goodput(method: str) -> None:
     tercet.SimulatedWorld(1, members=0).run(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
 @pytest.mark.parametrize("limit", [20, 256])
 def test_burst_that_fits_into_the_timeout_succeeds(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +203,7 @@ def test_client_keeps_the_excess_of_an_overload_from_its_member(monkeypatch: pyt
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("is_client_link", [False, True])
+@pytest.mark.parametrize("is_client_link", [nightly(False), True])
 def test_constant_latency_within_the_timeout_fails_no_put(is_client_link: bool) -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)
@@ -214,7 +218,7 @@ def test_constant_latency_within_the_timeout_fails_no_put(is_client_link: bool) 
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("slow_calls")
-@pytest.mark.parametrize("method", ["query", "command", "command by name"])
+@pytest.mark.parametrize("method", [nightly("query"), "command", nightly("command by name")])
 def test_callers_with_cancel_scopes_keep_the_goodput_and_get_no_error(method: str) -> None:
     async def test(env: ClusterEnv) -> None:
         succeeded = []
@@ -249,6 +253,7 @@ def test_command_succeeds_after_its_caller_postpones_the_deadline() -> None:
     with_orders(test, members=1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["silent", "isolated"])
 def test_callers_with_short_deadlines_leave_a_failed_member(fault: str) -> None:
     async def test(env: ClusterEnv) -> None:
@@ -296,6 +301,7 @@ def test_cancelling_a_thousand_calls_keeps_the_connection() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_puts_leave_a_frozen_member_after_half_of_the_timeout() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)
@@ -311,6 +317,7 @@ def test_puts_leave_a_frozen_member_after_half_of_the_timeout() -> None:
     with_orders(test)
 
 
+@pytest.mark.costly
 def test_puts_leave_a_member_that_is_cut_off_from_the_others() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)
@@ -325,6 +332,7 @@ def test_puts_leave_a_member_that_is_cut_off_from_the_others() -> None:
     with_orders(test)
 
 
+@pytest.mark.costly
 def test_command_without_a_leader_is_a_temporary_rejection() -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)
@@ -339,6 +347,7 @@ def test_command_without_a_leader_is_a_temporary_rejection() -> None:
     with_orders(test)
 
 
+@pytest.mark.costly
 def test_retries_of_commands_share_batches(requests: Counter[str]) -> None:
     async def test(env: ClusterEnv) -> None:
         names = followers_first(env)
@@ -352,6 +361,7 @@ def test_retries_of_commands_share_batches(requests: Counter[str]) -> None:
     with_orders(test)
 
 
+@pytest.mark.costly
 def test_subscribers_at_one_position_share_a_poll(requests: Counter[str]) -> None:
     async def follow(db: tercet.Client, count: int) -> None:
         events = db.subscribe(Orders, Placed, since=1)
@@ -422,6 +432,7 @@ def test_client_opens_its_session_behind_a_backlog_of_expiring_commands() -> Non
     with_orders(test, members=1)
 
 
+@pytest.mark.costly
 def test_follower_shows_the_commands_that_it_has_acknowledged() -> None:
     async def scenario(world: tercet.SimulatedWorld) -> None:
         follower = next(name for name in world.members if name != world.leader)

@@ -72,7 +72,7 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
     in_cluster(test, members=size)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
     schedule = (Fault(1000, "power-cut-all", 300),)
     plan = seeded_plan(
@@ -88,6 +88,7 @@ async def watch_from_now(client: RpcClient) -> None:
         pass
 
 
+@pytest.mark.costly
 def test_grpc_calls_get_no_response_while_the_log_tail_is_unconfirmed() -> None:
     calls: list[Callable[[RpcClient], Awaitable[Any]]] = [
         lambda client: client.get(b"k", serializable=True),
@@ -105,6 +106,7 @@ def test_grpc_calls_get_no_response_while_the_log_tail_is_unconfirmed() -> None:
     in_cluster(test)
 
 
+@pytest.mark.costly
 def test_http_serves_only_diagnostics_while_the_log_tail_is_unconfirmed() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await write_and_restart_alone(sim, cluster)
@@ -146,6 +148,7 @@ def test_member_with_a_fully_applied_log_serves_serializable_reads_without_a_quo
     in_cluster(test)
 
 
+@pytest.mark.costly
 def test_member_serves_after_its_uncommitted_tail_is_replaced_by_a_shorter_one() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(4.0)

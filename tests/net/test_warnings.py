@@ -15,6 +15,7 @@ from tercet.net.connections.http_client import http_request
 
 from tests.support.e2e.processes import Cluster, wait_until
 from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -114,7 +115,7 @@ def test_isolated_leader_logs_its_step_down_and_its_failed_reads_and_checks() ->
     with_leader(test)
 
 
-@pytest.mark.parametrize("offset", [-5, 5])
+@pytest.mark.parametrize("offset", [-5, nightly(5)])
 def test_leader_logs_the_member_whose_clock_differs(offset: int) -> None:
     async def test(env: ClusterEnv, leader: str, followers: list[str]) -> None:
         wrong, distant = followers

@@ -108,6 +108,7 @@ def test_ca_that_was_reissued_with_its_key_counts_with_its_later_end() -> None:
         assert (expiring and expiring.path) == expected
 
 
+@pytest.mark.costly
 def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> None:
     authority = authority_with(3650)
     first = authority.sign("n1", ["127.0.0.1"], NOW, 365)

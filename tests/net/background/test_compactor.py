@@ -125,6 +125,7 @@ def run_with_restarts(
     return run_in_world(body)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("uptime", [25.0, 250.0], ids=["less than a step", "several steps"])
 def test_periodic_mode_compacts_across_restarts_and_never_early(uptime: float) -> None:
     done = run_with_restarts("periodic", 600.0, uptime, starts=int(2000 / uptime))

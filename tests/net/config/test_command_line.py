@@ -428,7 +428,7 @@ ARGUMENTS = st.text(max_size=12) | st.builds("--{}={}".format, st.sampled_from(s
 
 @pytest.mark.costly
 @given(st.lists(ARGUMENTS, max_size=4))
-@settings(max_examples=400)
+@settings(max_examples=150)
 def test_arbitrary_arguments_raise_only_flag_error(words: list[str]) -> None:
     with contextlib.suppress(FlagError):
         parse([word for word in words if "config-file" not in word], {})

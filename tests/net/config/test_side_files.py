@@ -66,7 +66,8 @@ def test_samples_with_a_wrong_checksum_or_a_partial_one_are_damaged():
 
 def test_only_one_module_spells_the_directory_member():
     as_path = re.compile(r'(join|Path)\([^)\n]*"member"|/ "member"|[}"*]/member\b|"member" in ')
+    texts = {path: path.read_text() for package in PACKAGES for path in python_files(package)}
     spellers = [
-        path for package in PACKAGES for path in python_files(package) if as_path.search(path.read_text())
+        path for path, text in texts.items() if re.search('["/]member', text) and as_path.search(text)
     ]
     assert spellers == [ROOT / "core/data_paths.py"]

@@ -13,6 +13,8 @@ import trio
 import tercet
 from tercet.net.embed.embedded import RETENTION_SECONDS
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 QUOTA_BYTES = 4 << 20
@@ -74,7 +76,7 @@ def test_history_expires_although_the_member_restarts_within_the_retention() -> 
     run(test)
 
 
-@pytest.mark.parametrize("starts", [1, 32])
+@pytest.mark.parametrize("starts", [nightly(1), 32])
 def test_busy_member_stays_within_its_quota(starts: int) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
         for _start in range(starts):
@@ -84,6 +86,7 @@ def test_busy_member_stays_within_its_quota(starts: int) -> None:
     run(test)
 
 
+@pytest.mark.nightly
 def test_busy_cluster_stays_within_its_quota_while_its_members_take_turns_to_crash() -> None:
     peers = {name: name for name in ("c1", "c2", "c3")}
 
@@ -123,6 +126,7 @@ def test_large_live_data_does_not_shorten_a_small_history() -> None:
     run(test)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("retention", ["0", "1h"])
 def test_only_the_retention_zero_disables_compaction_by_size(retention: str) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
@@ -133,7 +137,7 @@ def test_only_the_retention_zero_disables_compaction_by_size(retention: str) -> 
     run(test)
 
 
-@pytest.mark.parametrize("retention", [None, "0", "1h"])
+@pytest.mark.parametrize("retention", [None, nightly("0"), nightly("1h")])
 def test_configuration_file_follows_the_same_rule(tmp_path: Path, retention: str | None) -> None:
     path = tmp_path / "tercet.yml"
     line = "" if retention is None else f"auto-compaction-retention: {retention}"

@@ -46,12 +46,14 @@ CHECKS: dict[str, Call] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", READS)
 def test_read_of_a_damaged_row_ends_the_block_with_advice(tmp_path: Path, name: str) -> None:
     with pytest.raises(tercet.MemberStopped, match=r"(?s)is damaged.*snapshot restore"):
         trio.run(run_with_damaged_value, tmp_path, READS[name])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", CHECKS)
 def test_reader_of_the_whole_backend_fails_and_the_member_continues(tmp_path: Path, name: str) -> None:
     async def check(db: tercet.Client) -> None:

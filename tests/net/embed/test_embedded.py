@@ -23,6 +23,7 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from tests.support.net.membership import enable_auth
+from tests.support.plugins.tiers import nightly
 
 
 class Counter(tercet.StateMachine):
@@ -65,7 +66,7 @@ def run(test: Any, clients: int = 0, seed: int = 1) -> Any:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, nightly(2), nightly(3)])
 def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None:
     acknowledged = dict.fromkeys(NAMES, 0)
     unknown = dict.fromkeys(NAMES, 0)
@@ -144,6 +145,7 @@ def test_in_process_client_supports_the_whole_api() -> None:
     run(test)
 
 
+@pytest.mark.costly
 def test_concurrent_calls_each_get_their_own_result() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         results: list[int] = []
@@ -185,6 +187,7 @@ def test_synchronously_rejected_calls_yield_to_other_tasks() -> None:
     run(test)
 
 
+@pytest.mark.costly
 def test_unread_watch_does_not_block_writes() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with single_member() as db:
@@ -197,6 +200,7 @@ def test_unread_watch_does_not_block_writes() -> None:
     run(test)
 
 
+@pytest.mark.costly
 def test_blocked_event_loop_costs_only_the_leadership() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         resumed = trio.Event()
@@ -311,6 +315,7 @@ def joining_member(**flags: Any) -> Any:
     return member("c2", "c1=http://c1:2380,c2=http://c2:2380", initial_cluster_state="existing", **flags)
 
 
+@pytest.mark.costly
 def test_body_of_a_member_with_auto_promote_starts_on_a_voter() -> None:
     async def join() -> None:
         async with joining_member(auto_promote=True) as db:
@@ -325,6 +330,7 @@ def test_body_of_a_member_with_auto_promote_starts_on_a_voter() -> None:
     run(lambda world: world.clients[0].run(first, world), clients=2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("login", [{}, {"user": LOGIN[0], "password": LOGIN[1]}], ids=["open", "auth"])
 def test_learner_serves_serializable_reads_and_queries(login: dict[str, str]) -> None:
     async def join(world: tercet.SimulatedWorld) -> None:
@@ -356,6 +362,7 @@ def test_learner_serves_serializable_reads_and_queries(login: dict[str, str]) ->
     run(lambda world: world.clients[0].run(first, world), clients=2)
 
 
+@pytest.mark.costly
 def test_cancel_scope_around_a_member_and_its_lock_releases_the_lock() -> None:
     """The cleanup of the body takes longer than a shutdown, which must wait for it."""
     has_stopped = trio.Event()
@@ -448,6 +455,7 @@ def options(tmp_path: Path) -> Iterator[dict[str, Any]]:
         }
 
 
+@pytest.mark.costly
 async def test_real_member_keeps_its_state_across_restarts(options: dict[str, Any]) -> None:
     for times in (1, 2):
         async with single_member(**options) as db:
@@ -466,6 +474,7 @@ async def test_member_keeps_its_relative_data_directory_after_chdir(
         assert await db.call(Counter.add, "ann") == 1
 
 
+@pytest.mark.costly
 def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, Any]) -> None:
     async def add() -> None:
         async with single_member(**options) as db, db.lock("l") as held:

@@ -25,6 +25,7 @@ from tercet.net.real.disk import RealDisk
 from tercet.net.real.member_world import member_world
 
 from tests.support.e2e.processes import TIMEOUT, free_ports
+from tests.support.plugins.tiers import nightly
 
 if TYPE_CHECKING:  # mypy reports an unused comment if it accepts one of these calls
     tercet.member(dta_dir="n1")  # type: ignore[call-arg]
@@ -101,7 +102,7 @@ anyio.run(main, sys.argv[1], backend=sys.argv[2])
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("library", ["trio", "asyncio"])
+@pytest.mark.parametrize("library", [nightly("trio"), "asyncio"])
 def test_process_settings_and_children_are_as_without_a_member(library: str, start: Start) -> None:
     program = start(FORKING, f"http://127.0.0.1:{free_ports(1)[0]}", library)
     output, _ = program.communicate(timeout=TIMEOUT)
@@ -185,7 +186,7 @@ anyio.run(main, sys.argv[1], backend=sys.argv[2])
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("library", "is_killed"), [("trio", True), ("asyncio", False)])
+@pytest.mark.parametrize(("library", "is_killed"), [("trio", True), nightly("asyncio", False)])
 def test_second_process_waits_for_the_first(library: str, is_killed: bool, start: Start) -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     old = start(WORKER, url, library)

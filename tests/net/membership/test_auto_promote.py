@@ -24,6 +24,7 @@ from tests.support.net.membership import (
     url,
     write,
 )
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
@@ -72,7 +73,7 @@ async def assert_promoted_after_a_whole_period(sim: SimWorld, cluster: Cluster) 
     assert await learners(sim, cluster) == []
 
 
-@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("members", [nightly(1), 3])
 def test_learner_is_promoted_after_the_period_without_credentials(members: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with open_client(sim.world_for("c1"), cluster.endpoints, login=LOGIN) as client:
@@ -89,7 +90,7 @@ def test_learner_is_promoted_after_the_period_without_credentials(members: int) 
     in_cluster(test, members=members, strict_reconfig_check=True, bcrypt_cost=4)
 
 
-@pytest.mark.parametrize("blocked_count", [1, 2])
+@pytest.mark.parametrize("blocked_count", [1, nightly(2)])
 def test_learner_waits_for_the_live_voters_that_it_cannot_reach(blocked_count: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         blocked = (await followers_of(sim, cluster))[:blocked_count]
@@ -141,7 +142,7 @@ def test_learner_that_is_cut_off_does_not_take_the_voters_for_down() -> None:
     in_cluster(test, **LOOSE)
 
 
-@pytest.mark.parametrize("fault", ["reset", "stall"])
+@pytest.mark.parametrize("fault", ["reset", nightly("stall")])
 def test_flapping_link_restarts_the_period(fault: str) -> None:
     """A reset is over before the next poll, and a stall before the connection times out."""
 

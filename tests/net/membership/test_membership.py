@@ -39,7 +39,7 @@ from tests.support.net.membership import (
     url,
     write,
 )
-from tests.support.plugins.tiers import nightly, nightly_except
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 SMALL = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
@@ -165,8 +165,10 @@ def test_leader_removed_without_transfer_stays_two_election_timeouts(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("removed_role", ["follower", "leader"])
-@pytest.mark.parametrize("delay", [0, 0.05])
+@pytest.mark.parametrize(
+    ("delay", "removed_role"),
+    [(0, "follower"), nightly(0, "leader"), nightly(0.05, "follower"), (0.05, "leader")],
+)
 def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
     removed_role: str, delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +292,7 @@ def test_dead_member_is_replaced_by_empty_one() -> None:
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.costly
 def test_linearizable_member_list_is_never_stale() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -331,6 +334,7 @@ def test_restarted_member_never_lists_a_member_whose_removal_it_acknowledged() -
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.costly
 def test_learner_serves_only_serializable_reads_until_promoted() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:
@@ -502,7 +506,9 @@ def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("point", ["committer.install.renamed", "committer.commit.before", "disk", "sync"])
+@pytest.mark.parametrize(
+    "point", ["committer.install.renamed", nightly("committer.commit.before"), nightly("disk"), "sync"]
+)
 def test_member_catches_up_after_crash_during_snapshot_install(
     point: str,
 ) -> None:
@@ -587,8 +593,8 @@ def test_new_member_gets_snapshot_after_log_truncation() -> None:
     in_cluster(test, **SMALL, **LOOSE)
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("seed", nightly_except(range(1, 5), [1]))
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         rng = stream(seed, "membership-churn")
@@ -661,6 +667,7 @@ async def ids_in_time(sim: SimWorld, client: RpcClient) -> dict[str, int]:
     raise AssertionError("quorum was lost")
 
 
+@pytest.mark.costly
 def test_separate_wal_directory_survives_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
@@ -699,6 +706,7 @@ def test_lease_reads_stay_linearizable_when_leader_is_partitioned() -> None:
     in_cluster(test, read_only_lease=True)
 
 
+@pytest.mark.costly
 def test_startup_defragments_above_threshold() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         (name,) = cluster.names

@@ -9,6 +9,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster, run_checked
 
 
@@ -32,8 +33,15 @@ def roles(cluster: Cluster) -> tuple[str, str]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", ["no-record", "stale-dns"])
-@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(
+    ("role", "kind"),
+    [
+        ("leader", "no-record"),
+        nightly("leader", "stale-dns"),
+        nightly("follower", "no-record"),
+        ("follower", "stale-dns"),
+    ],
+)
 def test_member_that_no_peer_can_reach_works_over_its_own_connections(kind: str, role: str) -> None:
     simulation = Simulation(1, members=3)
 

@@ -12,6 +12,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import log_count, url
 from tests.support.net.peers.links import LOST, leader_and_follower
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 VALUE = b"x" * 20_000
@@ -33,8 +34,10 @@ async def write(cluster: Cluster, leader: str) -> int:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("rate", [10_000, 100_000])
-@pytest.mark.parametrize("by", ["log", "snapshot"])
+@pytest.mark.parametrize(
+    ("by", "rate"),
+    [nightly("log", 10_000), ("log", 100_000), ("snapshot", 10_000), nightly("snapshot", 100_000)],
+)
 def test_restarted_member_catches_up_at_about_the_link_rate(by: str, rate: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, away = await leader_and_follower(sim, cluster)
@@ -80,6 +83,7 @@ def test_partition_of_a_saturated_link_is_detected_promptly() -> None:
     in_cluster(test, snapshot_count=1000)
 
 
+@pytest.mark.costly
 def test_corrupt_frame_length_is_not_mistaken_for_a_slow_link() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, other = await leader_and_follower(sim, cluster)

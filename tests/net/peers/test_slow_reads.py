@@ -11,6 +11,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import log_count, url
 from tests.support.net.peers.links import LOST, leader_and_follower
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 NARROW_BYTES_PER_SECOND = 1_000_000
@@ -21,7 +22,8 @@ def add_latency(sim: SimWorld, cluster: Cluster, one_way_seconds: float) -> None
         link.extra_latency = int(one_way_seconds * SECOND)
 
 
-@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.costly
+@pytest.mark.parametrize("members", [3, nightly(5)])
 def test_reads_and_renewals_complete_if_each_round_outlasts_its_retry(members: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, follower = await leader_and_follower(sim, cluster)
@@ -52,7 +54,7 @@ async def write_in_bulk(cluster: Cluster, name: str) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("writes_through", ["leader", "follower"])
+@pytest.mark.parametrize("writes_through", [nightly("leader"), "follower"])
 def test_reads_and_renewals_do_not_wait_behind_entries(writes_through: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, follower = await leader_and_follower(sim, cluster)
@@ -79,7 +81,7 @@ def test_reads_and_renewals_do_not_wait_behind_entries(writes_through: str) -> N
     in_cluster(test)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_member_connects_and_receives_a_snapshot_if_a_round_trip_takes_12_seconds() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in cluster.names:

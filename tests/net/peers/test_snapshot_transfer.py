@@ -34,6 +34,8 @@ from tercet.net.world import Backend, Connection
 from tercet.sim.engine.engine import SECOND
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly_except
+
 META = SnapshotMeta(9, 5, (1, 2))
 REQUEST = SnapshotRequest(sender=1, to=2, term=5, meta=META)
 
@@ -191,7 +193,7 @@ def test_snapshot_arrives_complete_and_is_delivered_once() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", nightly_except(range(1, 6), [1, 2]))
 def test_transfer_resumes_after_disconnects_without_rereading_rows(seed: int) -> None:
     async def test(transfer: TransferHarness) -> None:
         transfer.rows = 300

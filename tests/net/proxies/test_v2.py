@@ -175,6 +175,7 @@ def test_readonly_proxy_allows_only_get() -> None:
     with_harness(test)
 
 
+@pytest.mark.costly
 def test_proxy_skips_crashed_members_and_uses_them_after_restart() -> None:
     async def test(harness: Harness) -> None:
         cluster, sim = harness.cluster, harness.cluster.sim

@@ -76,6 +76,7 @@ def test_started_job_is_awaited_despite_cancellation() -> None:
     trio.run(main)
 
 
+@pytest.mark.costly
 def test_idle_thread_exits_and_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(real_threads, "_IDLE_SECONDS", 0.0)
 

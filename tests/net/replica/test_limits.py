@@ -136,6 +136,7 @@ def test_forwarded_write_beyond_the_limit_times_out_without_effect() -> None:
     with_roles(test, max_uncommitted_bytes=5000)
 
 
+@pytest.mark.costly
 def test_leader_limits_inflight_bytes_to_a_slow_follower() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         most: list[int] = []
@@ -185,6 +186,7 @@ def test_member_rejects_writes_when_apply_lags_too_far() -> None:
     with_roles(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("backlog", "admitted"), [(5, 8), (15, 15)])
 def test_member_rejects_writes_once_a_long_backlog_is_late(backlog: int, admitted: int) -> None:
     """Three further writes arrive when the backlog has waited for 1.2 s. Ten entries are always allowed."""
@@ -207,6 +209,7 @@ def test_member_rejects_writes_once_a_long_backlog_is_late(backlog: int, admitte
     with_roles(test)
 
 
+@pytest.mark.costly
 def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         follower = others[0]

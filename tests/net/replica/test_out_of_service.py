@@ -15,6 +15,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
@@ -74,7 +75,7 @@ def simulate(test: Callable[[Run], Awaitable[None]]) -> None:
     tercet.SimulatedWorld(1, members=3).run(main)
 
 
-@pytest.mark.parametrize("kind", FAULTS)
+@pytest.mark.parametrize("kind", nightly_except(FAULTS, ["no-appends", "slow-apply"]))
 def test_lock_passes_from_a_client_of_the_unfit_member_to_one_that_can_use_another(kind: str) -> None:
     async def test(run: Run) -> None:
         unfit, fit = run.followers
@@ -124,7 +125,7 @@ def test_node_loses_its_lease_if_only_its_own_large_writes_are_lost() -> None:
     assert losers == [unfit]
 
 
-@pytest.mark.parametrize(("kind", "amount"), [("mtu", 1400), ("no-reads", 0)])
+@pytest.mark.parametrize(("kind", "amount"), [nightly("mtu", 1400), ("no-reads", 0)])
 def test_leader_that_its_followers_cannot_use_transfers_its_leadership(kind: str, amount: int) -> None:
     async def test(run: Run) -> None:
         faulty = run.world.leader
@@ -194,7 +195,7 @@ def test_stall_that_ends_within_the_ttl_costs_no_lease() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "amount"), [("slow-apply", 12_000), ("slow-disk", 5000), ("slow-backend", 12_000)]
+    ("kind", "amount"), [nightly("slow-apply", 12_000), ("slow-disk", 5000), nightly("slow-backend", 12_000)]
 )
 def test_no_lease_is_lost_if_all_members_are_slow(kind: str, amount: int) -> None:
     async def test(run: Run) -> None:
@@ -294,7 +295,7 @@ def test_burst_costs_no_lease_on_a_follower_that_is_still_receiving_it() -> None
     simulate(test)
 
 
-@pytest.mark.parametrize(("client_count", "transfers"), [(1, 1), (3, 0)])
+@pytest.mark.parametrize(("client_count", "transfers"), [(1, 1), nightly(3, 0)])
 def test_overload_of_all_members_costs_no_lease(client_count: int, transfers: int) -> None:
     async def test(run: Run) -> None:
         leaders = [run.world.leader]

@@ -32,6 +32,7 @@ async def cluster_status(sim: SimWorld, name: str) -> dict[str, Any]:
     return dict(json.loads(body))
 
 
+@pytest.mark.costly
 def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -51,6 +52,7 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
     in_cluster(test, enable_ui=True)
 
 
+@pytest.mark.costly
 def test_cluster_status_of_a_follower_without_the_leader_blames_that_follower() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -67,6 +69,7 @@ def test_cluster_status_of_a_follower_without_the_leader_blames_that_follower() 
     in_cluster(test, enable_ui=True)
 
 
+@pytest.mark.costly
 def test_read_status_is_current_only_with_a_quorum() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -119,6 +122,7 @@ def test_lease_summary_contains_only_what_the_user_may_read() -> None:
     in_cluster(test, enable_ui=True, bcrypt_cost=4)
 
 
+@pytest.mark.costly
 def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)

@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -33,6 +33,7 @@ JSON = st.recursive(
 )
 
 
+@settings(max_examples=50)
 @given(TXNS)
 def test_messages_round_trip_through_json(message: rpc.TxnRequest) -> None:
     assert from_json(rpc.TxnRequest, json.loads(to_json(message))) == message

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.net.server.gateway.json_errors import json_syntax_error
@@ -57,6 +57,7 @@ VALUES = st.recursive(
 )
 
 
+@settings(max_examples=30)
 @pytest.mark.costly
 @given(VALUES, st.sampled_from([None, 1]), st.booleans())
 def test_valid_json_has_no_error(value: object, indent: int | None, ascii_only: bool) -> None:

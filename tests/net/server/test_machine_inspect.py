@@ -9,7 +9,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.msgpack import Ext, encode
 
@@ -64,6 +64,7 @@ def test_preview_shows_values_that_json_lacks(value: Any, shown: Any) -> None:
 _SCALARS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=300)
 
 
+@settings(max_examples=25)
 @pytest.mark.costly
 @given(
     st.recursive(

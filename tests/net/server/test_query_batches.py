@@ -42,6 +42,7 @@ async def send(db: tercet.Client, method: str, arguments: list[str], **fields: A
     return (await db._client.call(CALL_MANY, request, rpc.CallManyResponse.FromString)).groups[0]
 
 
+@pytest.mark.costly
 def test_leader_needs_a_quorum_for_each_batch_unless_it_is_serializable() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(f"{world.leader}:2379") as db:

@@ -64,6 +64,7 @@ async def count_scans_before(lookups: list[Read], scans: list[Read]) -> int:
     return count
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("clients", "lookups"), [(1, 1), (1, 200), (SCANS // 2, 1)])
 def test_lookups_pass_slow_queries(clients: int, lookups: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimUserCode, "run", run_with_slow_scans)

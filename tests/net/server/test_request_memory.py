@@ -39,6 +39,7 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.faults.slow_work import dial
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 WINDOW, VALUE, CONNECTION_BYTES, MEMBER_BYTES = 1000, 5000, 11_000, 21_000
@@ -160,11 +161,19 @@ def on_member(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("members", [1, 3])
-@pytest.mark.parametrize(("kind", "connections", "limit"), [
-    ("grpc", 1, CONNECTION_BYTES), ("grpc", 12, POOL_LIMIT), ("json", 24, POOL_LIMIT),
-    ("chunked", 24, POOL_LIMIT),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("kind", "connections", "limit", "members"),
+    [
+        nightly("grpc", 1, CONNECTION_BYTES, 1),
+        ("grpc", 1, CONNECTION_BYTES, 3),
+        ("grpc", 12, POOL_LIMIT, 1),
+        nightly("grpc", 12, POOL_LIMIT, 3),
+        ("json", 24, POOL_LIMIT, 1),
+        nightly("json", 24, POOL_LIMIT, 3),
+        ("chunked", 24, POOL_LIMIT, 1),
+        nightly("chunked", 24, POOL_LIMIT, 3),
+    ],
+)
 def test_concurrent_large_puts_succeed_within_the_limit(
     kind: str, connections: int, limit: int, members: int
 ) -> None:
@@ -340,6 +349,7 @@ def test_writes_wait_while_the_backend_is_behind(kind: str) -> None:
         on_member(test, backlog=BACKLOG)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_txn", [False, True])
 def test_tiny_puts_that_copy_a_value_wait_while_the_backend_is_behind(is_txn: bool) -> None:
     put = rpc.PutRequest(key=b"k", ignore_value=True)
@@ -372,6 +382,7 @@ class Pages(tercet.StateMachine):
         self.pages[len(self.pages)] = bytes(VALUE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [1, 3])
 def test_commands_wait_while_the_backend_of_the_leader_is_behind(members: int) -> None:
     request = machines_pb2.CallRequest(machine="pages", method="add").SerializeToString()

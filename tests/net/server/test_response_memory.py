@@ -34,10 +34,13 @@ from tests.support.net.server.large_responses import (
     on_member,
     post,
 )
+from tests.support.plugins.tiers import nightly_except
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", REQUESTS)
+@pytest.mark.parametrize(
+    "kind", nightly_except(REQUESTS, ["range", "write-txn", "range-stream", "json-watch", "websocket"])
+)
 def test_clients_that_never_read_stay_within_the_limits_and_do_not_block_others(kind: str) -> None:
     async def test(member: Member) -> None:
         clock, memory = member.world.clock, member.memory
@@ -63,6 +66,7 @@ def test_clients_that_never_read_stay_within_the_limits_and_do_not_block_others(
     on_member(test)
 
 
+@pytest.mark.costly
 def test_clients_that_read_wait_for_memory_and_are_not_disconnected() -> None:
     async def read(member: Member) -> None:
         async with open_client(member.world, member.cluster.endpoints, request_timeout=20) as client:
@@ -77,6 +81,7 @@ def test_clients_that_read_wait_for_memory_and_are_not_disconnected() -> None:
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [1, 2 * VALUE])
 def test_watch_events_do_not_wait_for_unread_ranges_of_their_connection(size: int) -> None:
     """As in etcd's TestWatchDelayForEvent, where large ranges share the connection of a watch."""
@@ -146,6 +151,7 @@ def test_deletion_with_too_many_previous_values_is_applied_without_its_response(
     on_member(test)
 
 
+@pytest.mark.costly
 def test_write_responses_that_are_not_read_delay_a_compaction_for_a_bounded_time() -> None:
     async def test(member: Member) -> None:
         clock = member.world.clock
@@ -205,6 +211,7 @@ def test_calls_that_wait_for_their_client_hold_no_copy_of_their_response(kind: s
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("query", [b"", b"?quorum=true"])
 def test_v2_clients_that_read_wait_for_memory_and_are_not_disconnected(query: bytes) -> None:
     async def read(member: Member) -> None:
@@ -222,6 +229,7 @@ def test_v2_clients_that_read_wait_for_memory_and_are_not_disconnected(query: by
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("path", "body"), [
     ("machine/call", {"machine": "text", "method": "get"}),
     ("election/leader", {"name": b64encode(b"e").decode()}),
@@ -265,6 +273,7 @@ def test_range_streams_beyond_the_waiting_limit_are_rejected(monkeypatch: pytest
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("from_history", [False, True])
 def test_client_receives_a_revision_that_fits_in_no_response(
     monkeypatch: pytest.MonkeyPatch, from_history: bool
@@ -303,6 +312,7 @@ def test_client_that_never_reads_a_large_revision_holds_only_a_few_fragments() -
     on_member(test, knobs={"watch.chunk_bytes": 500})
 
 
+@pytest.mark.costly
 def test_queues_of_blocked_watchers_are_dropped_when_their_sum_is_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -354,6 +364,7 @@ def test_unread_watch_responses_stop_at_the_limit_of_their_connection() -> None:
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["range", "json-range"])
 def test_slow_readers_do_not_block_a_large_read_and_are_not_closed(
     kind: str, monkeypatch: pytest.MonkeyPatch

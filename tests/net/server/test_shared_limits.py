@@ -21,6 +21,7 @@ from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.faults.slow_work import grpc_without_window
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 
@@ -119,8 +120,10 @@ def test_proposals_are_rejected_only_for_the_client_that_has_caused_the_backlog(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("method", ["add", "measure"])
-@pytest.mark.parametrize("on_leader", [True, False])
+@pytest.mark.parametrize(
+    ("on_leader", "method"),
+    [(True, "add"), nightly(True, "measure"), nightly(False, "add"), (False, "measure")],
+)
 def test_full_queue_of_state_machine_calls_rejects_only_the_client_that_has_filled_it(
     method: str, on_leader: bool
 ) -> None:

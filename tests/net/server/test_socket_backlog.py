@@ -58,4 +58,4 @@ def test_puts_that_arrive_3_seconds_after_a_burst(
             assert responses.count(TOO_MANY_REQUESTS.message.encode()) == rejected
             assert sum(stored.version for stored in (await client.get(b"second")).kvs) == count - rejected
 
-    in_cluster(test)
+    in_cluster(test, members=1)

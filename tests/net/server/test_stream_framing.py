@@ -69,6 +69,7 @@ async def open_watch(member: Member) -> Client:
     return client
 
 
+@pytest.mark.costly
 def test_long_watch_response_is_one_chunk() -> None:
     async def test(member: Member) -> None:
         client = await open_watch(member)
@@ -114,6 +115,7 @@ def test_stream_can_begin_with_a_long_response() -> None:
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("value_bytes", [1000, 60_000])
 def test_long_websocket_response_is_one_frame_and_a_pong_follows_it(value_bytes: int) -> None:
     async def test(member: Member) -> None:
@@ -141,6 +143,7 @@ def test_error_between_responses_is_a_chunk_of_its_own() -> None:
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_websocket", [False, True])
 def test_error_within_a_response_closes_the_connection(is_websocket: bool) -> None:
     """The client would take the bytes of the error for a part of the response."""

@@ -285,6 +285,7 @@ def test_top_covers_grpc_the_gateway_transactions_and_streams_on_all_members() -
     assert responses[0] == responses[1]
 
 
+@pytest.mark.costly
 def test_top_names_silent_members_and_works_without_a_quorum() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in cluster.names:

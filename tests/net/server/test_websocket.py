@@ -124,6 +124,7 @@ async def test_misbehaving_watch_client_ends_only_its_own_connection() -> None:
             await trio.sleep(0.001)
 
 
+@pytest.mark.costly
 async def test_ping_during_a_large_event_gets_a_pong() -> None:
     world = real_world("n", seed=1)
     harness = ServiceHarness(world)

@@ -14,6 +14,7 @@ from tercet.net.startup.restore import RestoreOptions, restore
 
 from tests.support.e2e.processes import TIMEOUT, free_ports
 from tests.support.net.client.interruptions import save_snapshot
+from tests.support.plugins.tiers import costly
 
 
 class Site:
@@ -83,7 +84,7 @@ async def test_restore_beside_the_old_wal_is_refused_until_that_is_moved_aside(s
     await site.assert_refuses("", "has no WAL. Correct --wal-dir")
 
 
-@pytest.mark.parametrize("wal_dir", ["wal", "wal/"])
+@pytest.mark.parametrize("wal_dir", [costly("wal"), "wal/"])
 async def test_restore_with_a_wal_directory_needs_it_and_may_be_repeated(site, wal_dir):
     await site.back_up_and_delete(wal_dir)
     for _ in range(2):

@@ -31,6 +31,7 @@ from tests.support.net.idle_replica import (
     set_state,
 )
 from tests.support.net.storage.entries import ME, TERM, attach_replica, entry
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_host import run_in_world
 
 ENTRIES = 48
@@ -51,7 +52,7 @@ def states() -> list[object]:
 
 STATES = states()
 #: (operation type of the first crash, disk operation of a second crash during recovery; 0: none).
-CRASHES = [("disk", 0), ("disk", 12), ("sync", 0), ("sync", 15)]
+CRASHES = [nightly("disk", 0), ("disk", 12), ("sync", 0), nightly("sync", 15)]
 
 
 class OpenMember:

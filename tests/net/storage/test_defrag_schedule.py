@@ -99,6 +99,7 @@ def test_listeners_of_commits_never_run_during_a_commit_that_follows_a_copy() ->
     in_cluster(test, members=1)
 
 
+@pytest.mark.costly
 def test_obsolete_records_in_live_chunks_count_as_reclaimable() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
@@ -118,6 +119,7 @@ def test_obsolete_records_in_live_chunks_count_as_reclaimable() -> None:
     in_cluster(test, members=1)
 
 
+@pytest.mark.costly
 def test_member_waits_until_the_disk_has_room_for_the_copy_and_the_log() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         disk = sim.host("n1").disk
@@ -136,6 +138,7 @@ def test_member_waits_until_the_disk_has_room_for_the_copy_and_the_log() -> None
     in_cluster(test, members=1, wal_segment_bytes=1 << 20)
 
 
+@pytest.mark.costly
 def test_member_waits_for_open_views_and_stays_healthy() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         pauses: list[bool] = []

@@ -19,6 +19,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.net.deployment import Deployment, simulated
 from tests.support.net.membership import cut, leader_of, log_count, url, write
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
@@ -45,7 +46,7 @@ def fail_opens(
         replace(name)
 
 
-@pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE])
+@pytest.mark.parametrize("number", [errno.EMFILE, nightly(errno.ENFILE)])
 def test_members_rotate_release_and_install_although_each_open_fails_at_first(number: int) -> None:
     attempts: Counter[object] = Counter()
 

@@ -29,6 +29,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.simulated_cluster import in_cluster
 
 _SERVICE = "/etcdserverpb.Maintenance/"
@@ -169,7 +170,7 @@ def test_free_pages_stop_writes_while_a_defragmentation_still_fits() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("full_count", [2, 3])
+@pytest.mark.parametrize("full_count", [2, nightly(3)])
 def test_cluster_without_a_quorum_with_room_rejects_puts_until_a_deletion(full_count: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await shrink_disk(sim, *cluster.names[:full_count])
@@ -194,6 +195,7 @@ def test_cluster_without_a_quorum_with_room_rejects_puts_until_a_deletion(full_c
     in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_one_full_member_sends_its_clients_to_the_others_and_resumes(is_leader: bool) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -239,7 +241,7 @@ def test_full_member_that_is_needed_catches_up_only_if_that_fits(missed_puts: in
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", nightly_except(range(1, 4), [1]))
 def test_leader_stays_if_all_disks_fill_together(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await shrink_disk(sim, *cluster.names)

@@ -39,6 +39,7 @@ from tests.support.net.idle_replica import (
     apply_entry,
 )
 from tests.support.net.storage.entries import ME, TERM, attach_replica
+from tests.support.plugins.tiers import nightly_except
 
 
 class Stored:
@@ -145,7 +146,7 @@ def test_commit_reads_no_large_neighbor_and_cleans_a_bounded_number_of_chunks() 
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", nightly_except(range(12), range(0, 12, 2)))
 def test_restart_and_hash_match_a_store_in_memory_after_every_commit(seed: int) -> None:
     """Commits lag behind the compactions, and run between the steps of a hash."""
     rng = random.Random(seed)
@@ -230,6 +231,7 @@ def test_file_size_follows_the_live_bytes_after_compaction_and_defragmentation(
         trio.run(body, folder)
 
 
+@pytest.mark.costly
 async def test_defragmentation_of_a_file_without_free_pages_hardly_extends_it(tmp_path: Path) -> None:
     world = real_world("test", seed=1, log_level="error", environment={})
     storage, _ = await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)

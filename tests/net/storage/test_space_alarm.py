@@ -19,6 +19,7 @@ from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import Expected, run_checked
 
 pytestmark = pytest.mark.costly
@@ -73,7 +74,7 @@ def logged(cluster: Cluster, message: str) -> int:
     return sum(text == message for _, _, text, _ in cluster.sim.host("n1").lines)
 
 
-@pytest.mark.parametrize("small", [("n1",), ("n1", "n2", "n3")])
+@pytest.mark.parametrize("small", [("n1",), nightly(("n1", "n2", "n3"))])
 def test_alarms_stay_until_their_members_have_enough_room(small: tuple[str, ...]) -> None:
     async def test(cluster: Cluster, client: RpcClient) -> None:
         await fill(cluster, client)
@@ -93,7 +94,7 @@ def test_alarms_stay_until_their_members_have_enough_room(small: tuple[str, ...]
     run(test, small=small)
 
 
-@pytest.mark.parametrize("fault", ["stopped", "removed", "full disk"])
+@pytest.mark.parametrize("fault", ["stopped", nightly("removed"), "full disk"])
 def test_leader_disarms_the_alarm_of_a_failed_member(fault: str) -> None:
     async def test(cluster: Cluster, client: RpcClient) -> None:
         await fill(cluster, client)
@@ -214,7 +215,9 @@ async def fill_embedded(db: tercet.Client) -> range:
     return range(number)
 
 
-@pytest.mark.parametrize("step", [pytest.param(1, id="all keys"), pytest.param(4, id="scattered keys")])
+@pytest.mark.parametrize(
+    "step", [pytest.param(1, id="all keys", marks=pytest.mark.nightly), pytest.param(4, id="scattered keys")]
+)
 def test_embedded_member_frees_the_space_of_deleted_keys(step: int) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
         async with tercet.member("n1", quota_backend_bytes=_QUOTA_BYTES) as db:

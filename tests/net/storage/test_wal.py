@@ -274,6 +274,7 @@ def test_slow_fsync_logs_warning() -> None:
     assert [fields["took"] > "2" for fields in slow] == [True]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [1, 200], ids=["zeros", "entries"])
 def test_recovery_holds_only_a_part_of_a_segment(world: World, folder: str, count: int) -> None:
     async def test() -> None:

@@ -111,6 +111,7 @@ def test_record_with_failed_fsync_is_durable_after_recovery() -> None:
     assert shown
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("read_bytes", "reads_max"), [(1 << 20, 8), (300, 60)])
 def test_transient_read_error_does_not_corrupt_log(
     read_bytes: int, reads_max: int, monkeypatch: pytest.MonkeyPatch

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import pytest
 from google.protobuf.message import Message
 
 from tercet.core.rpc_errors import RpcError
@@ -50,6 +51,7 @@ def changes(sim: SimWorld, name: str) -> list[tuple[str, dict[str, object]]]:
     return [(message, fields) for message, fields in lines if "index" in fields]
 
 
+@pytest.mark.costly
 def test_every_member_logs_each_change_once_and_without_secrets() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(1)

@@ -27,6 +27,7 @@ def test_percentiles_cover_merged_and_clamped_values() -> None:
     assert (Latencies().longest, Latencies().at(99), Latencies().deviation) == (0, 0, 0)
 
 
+@pytest.mark.costly
 def test_files_are_readable_by_hdrhistogram(tmp_path: Path) -> None:
     # On Python 3.14, the first import of hdrh warns. Tercet makes that one, and must hide the warning.
     from hdrh.histogram import HdrHistogram

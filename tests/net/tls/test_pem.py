@@ -23,6 +23,7 @@ from tercet.net.tls.directory import check_member, client_tls
 from tercet.net.tls.expiry import expiry_samples
 from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings
 
+from tests.support.plugins.tiers import costly_except
 from tests.support.saved_files import EDITED, Change, in_utf_16
 
 FORMS: dict[str, Change] = {
@@ -69,7 +70,7 @@ def error_of(field: str, content: bytes) -> str:
     return str(raised.value)
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", costly_except(FORMS, ["one line", "joined with BOMs", "text around"]))
 def test_every_reader_accepts_the_form(form: str) -> None:
     world = client_world("test")
     port = TlsSettings("n1.crt", "n1.key", trusted_ca_file="ca.crt")

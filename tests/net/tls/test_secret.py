@@ -28,6 +28,7 @@ from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings
 from tercet.net.tls.verify import common_name_in
 
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, free_ports
+from tests.support.plugins.tiers import costly
 
 OLD = "3f9c1b7e5a0d4c2e8b6f1a9d7c3e5b0a2d4f6e8c1b3a5d7f9e0c2b4a6d8f1e3c"
 NEW = "a17d40c9e2b85f63019ec7a4d2b6f8531c0e9a7b4d2f6185e3c9a0b7d5f2e461"
@@ -305,8 +306,8 @@ def test_certificate_names_the_user_only_without_a_password(user, password, name
     [
         (OLD, NEW, "it has another secret", "it has another secret than this member"),
         (OLD, f"{NEW},{OLD}", "another secret than the first one here", "another secret than this member"),
-        (OLD, False, "it may require a secret", "it has no secret, but this member has one"),
-        (False, OLD, "it has no secret", "it may have a secret, but this member has none"),
+        costly(OLD, False, "it may require a secret", "it has no secret, but this member has one"),
+        costly(False, OLD, "it has no secret", "it may have a secret, but this member has none"),
     ],
     ids=["wrong", "rotated early", "missing", "unexpected"],
 )

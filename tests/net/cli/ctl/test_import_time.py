@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.plugins.tiers import nightly
+
 #: Each of these takes longer to import than a call takes.
 HEAVY = {"asyncio", "dataclasses", "hpack", "inspect", "logging", "msgspec", "ssl", "trio"}
 IMPORTS = """
@@ -32,7 +34,16 @@ def imported_by(words: str, directory: Path) -> set[str]:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     "words",
-    ["get k", "put k v", "del k", "lease grant 5", "user list", "role get r", "member list", "version"],
+    [
+        "get k",
+        nightly("put k v"),
+        nightly("del k"),
+        nightly("lease grant 5"),
+        "user list",
+        nightly("role get r"),
+        "member list",
+        nightly("version"),
+    ],
 )
 def test_single_call_command_avoids_heavy_imports(words: str, tmp_path: Path) -> None:
     assert HEAVY & imported_by(words, tmp_path) == set()

@@ -28,6 +28,7 @@ from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import cut, enable_auth
+from tests.support.plugins.tiers import nightly_except
 from tests.support.simulated_cluster import in_cluster
 
 PREFIX = b"app/"
@@ -175,6 +176,7 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "TXN_KEYS_MAX", 4)
 
 
+@pytest.mark.costly
 def test_preview_lists_each_change_and_the_result_equals_the_revision() -> None:
     async def test(scenario: Scenario) -> None:
         lease = await scenario.app.lease_grant(600)
@@ -211,6 +213,7 @@ def test_preview_lists_each_change_and_the_result_equals_the_revision() -> None:
     in_scenario(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("prefix", [b"", b"\xff", b"unused/"])
 def test_prefix_may_be_empty_unbounded_or_unused(prefix: bytes) -> None:
     async def test(scenario: Scenario) -> None:
@@ -274,6 +277,7 @@ def test_keys_that_change_after_the_preview_are_left(moment: str) -> None:
     in_scenario(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_response_lost", [False, True])
 def test_key_that_is_created_and_deleted_in_flight_is_deleted_again_or_reported(
     is_response_lost: bool,
@@ -344,6 +348,7 @@ def test_outage_ends_the_command_and_a_second_run_finishes_it() -> None:
     in_scenario(test)
 
 
+@pytest.mark.costly
 def test_failed_guard_without_an_event_ends_the_command() -> None:
     """A cluster that was restored from a backup can have other revisions than those of the preview."""
 
@@ -395,6 +400,7 @@ def test_transactions_shrink_to_the_limits_of_the_server() -> None:
     in_scenario(test, max_txn_ops=3, max_request_bytes=2048)
 
 
+@pytest.mark.costly
 def test_pages_and_transactions_shrink_to_the_limits_of_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "PAGE_BYTES", 4000)
 
@@ -450,6 +456,7 @@ def test_compaction_between_two_pages_is_an_error() -> None:
     in_scenario(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_disconnected", [False, True])
 def test_compaction_at_the_prompt_matters_only_if_it_hides_changes(is_disconnected: bool) -> None:
     async def test(scenario: Scenario) -> None:
@@ -477,6 +484,7 @@ def test_compaction_at_the_prompt_matters_only_if_it_hides_changes(is_disconnect
     in_scenario(test)
 
 
+@pytest.mark.costly
 def test_snapshot_restores_any_of_its_revisions_after_a_compaction() -> None:
     async def test(scenario: Scenario) -> None:
         await scenario.app.put(b"other", b"")
@@ -529,6 +537,7 @@ def test_missing_permission_is_named_and_nothing_is_changed(permission: str, end
     in_scenario(test)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_transactions")
 def test_nospace_alarm_stops_the_command_with_the_number_of_written_keys() -> None:
     async def test(scenario: Scenario) -> None:
@@ -579,7 +588,7 @@ def assert_nothing_was_overwritten(events: Sequence[Event], reported: Sequence[s
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("small_transactions")
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", nightly_except(range(4), [0]))
 def test_statements_are_true_under_faults(seed: int) -> None:
     rng = random.Random(seed)
 

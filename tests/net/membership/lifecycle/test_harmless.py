@@ -10,9 +10,10 @@ import trio
 import tercet
 
 from tests.support.net.deployment import Deployment, simulated
+from tests.support.plugins.tiers import nightly
 
 
-@pytest.mark.parametrize("outage", ["leader", "all"])
+@pytest.mark.parametrize("outage", [nightly("leader"), "all"])
 @simulated
 async def test_waiting_restored_node_does_not_win_a_later_election(site: Deployment, outage: str) -> None:
     a, b, c = await site.found("abc")
@@ -32,7 +33,7 @@ async def test_waiting_restored_node_does_not_win_a_later_election(site: Deploym
     await site.check_writes(b)
 
 
-@pytest.mark.parametrize("seconds_apart", [0, 2, 12])
+@pytest.mark.parametrize("seconds_apart", [nightly(0), 2, nightly(12)])
 @simulated
 async def test_force_flag_on_all_nodes_changes_nothing(site: Deployment, seconds_apart: int) -> None:
     nodes = await site.found("abc")
@@ -51,8 +52,9 @@ async def test_force_flag_on_all_nodes_changes_nothing(site: Deployment, seconds
     assert len({write.incarnation for write in site.writes}) == 1
 
 
-@pytest.mark.parametrize("names", ["a", "ab"])
-@pytest.mark.parametrize("has_peers", [True, False])
+@pytest.mark.parametrize(
+    ("has_peers", "names"), [nightly(True, "a"), (True, "ab"), (False, "a"), nightly(False, "ab")]
+)
 @simulated
 async def test_forgotten_host_does_not_stop_a_rebuilt_cluster(
     site: Deployment, has_peers: bool, names: str
@@ -89,7 +91,7 @@ async def test_forgotten_host_does_not_stop_a_rebuilt_cluster(
     assert forgotten.is_running
 
 
-@pytest.mark.parametrize("seconds_apart", [0, 5])
+@pytest.mark.parametrize("seconds_apart", [0, nightly(5)])
 @simulated
 async def test_developer_stops_all_nodes_deletes_their_data_and_starts_again(
     site: Deployment, seconds_apart: int

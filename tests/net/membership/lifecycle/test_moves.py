@@ -12,7 +12,7 @@ import trio
 from tercet.sim.testbed.host import ProgramExited
 
 from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 
 STEPS_MAX = 15
 
@@ -105,19 +105,19 @@ async def check_mix(site: Deployment, mix: str, *, domain: str = "", has_client_
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("mix", list(mixes(3)))
+@pytest.mark.parametrize("mix", nightly_except(mixes(3), ["UMm", "MMu", "DMu", "WUm"]))
 @simulated
 async def test_advice_leads_three_nodes_without_client_ports_out(site: Deployment, mix: str) -> None:
     await check_mix(site, mix, has_client_ports=False)
 
 
-@pytest.mark.parametrize("mix", nightly_except(mixes(5), ["DWMuu", "DWUuu", "WUMum", "DUUum"]))
+@pytest.mark.parametrize("mix", nightly_except(mixes(5), ["DWMuu"]))
 @simulated
 async def test_advice_leads_five_nodes_out(site: Deployment, mix: str) -> None:
     await check_mix(site, mix)
 
 
-@pytest.mark.parametrize("mix", ["UUu", "WUu", "DUu"])
+@pytest.mark.parametrize("mix", [nightly("UUu"), nightly("WUu"), "DUu"])
 @simulated
 async def test_advice_leads_into_a_new_domain(site: Deployment, mix: str) -> None:
     await check_mix(site, mix, domain=".example.org")
@@ -194,7 +194,7 @@ async def test_recovery_rejects_a_stale_survivor_and_accepts_the_moved_one(site:
     assert "loses no write" in await site.recover(a)
 
 
-@pytest.mark.parametrize(("moves", "is_recovered"), [(True, False), (True, True), (False, True)])
+@pytest.mark.parametrize(("moves", "is_recovered"), [(True, False), nightly(True, True), (False, True)])
 @simulated
 async def test_removed_member_stops_waiting_for_a_last_voter_that_has_moved_or_was_recovered(
     site: Deployment, moves: bool, is_recovered: bool

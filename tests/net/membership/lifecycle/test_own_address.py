@@ -6,11 +6,12 @@ import pytest
 import trio
 
 from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.plugins.tiers import nightly
 
 IS_COPY = "this data is a copy"
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", [nightly("a"), "abc"])
 @simulated
 async def test_nodes_behind_nat_found_restart_and_replace(site: Deployment, names: str) -> None:
     nodes = site.add(names)

@@ -20,6 +20,7 @@ from tercet.sim.faults.operator import call_unary
 
 from tests.support.net.damage import KEPT_COPY, backend_of, damage, disk_of
 from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.plugins.tiers import nightly
 
 SCRUB = {"corrupt_check_time": "5s"}
 
@@ -341,8 +342,15 @@ async def test_member_that_an_operator_removes_after_a_rejected_repair_does_not_
     assert not is_moved(site, node)
 
 
-@pytest.mark.parametrize("version", [REMOVAL_REASONS - 1, REMOVAL_REASONS])
-@pytest.mark.parametrize("is_stopped_first", [False, True])
+@pytest.mark.parametrize(
+    ("is_stopped_first", "version"),
+    [
+        nightly(False, REMOVAL_REASONS - 1),
+        (False, REMOVAL_REASONS),
+        (True, REMOVAL_REASONS - 1),
+        nightly(True, REMOVAL_REASONS),
+    ],
+)
 @simulated
 async def test_removal_after_a_request_with_unknown_outcome_is_a_repair_only_without_a_recorded_reason(
     site: Deployment, is_stopped_first: bool, version: int

@@ -19,6 +19,7 @@ from tercet.net.membership.lifecycle import inquiries, request
 from tercet.net.real.disk import RealDisk
 
 from tests.support.e2e.processes import TIMEOUT, UTL, free_ports
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -89,7 +90,9 @@ def requests() -> list[str]:
     return sorted(path.parent.name for path in Path().glob("*/found"))
 
 
-@pytest.mark.parametrize(("data_dir", "pattern"), [("a", "run '(.*?)' where"), ("a b;c", "run (.*?) where")])
+@pytest.mark.parametrize(
+    ("data_dir", "pattern"), [nightly("a", "run '(.*?)' where"), ("a b;c", "run (.*?) where")]
+)
 async def test_single_node_founds_after_its_advice_is_followed(site, data_dir, pattern):
     def commands() -> list[str]:
         return re.findall(pattern, "".join(path.read_text() for path in Path().glob("log")))

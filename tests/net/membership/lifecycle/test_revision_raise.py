@@ -22,7 +22,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
 from tests.support.net.startup.disasters import in_unchecked_cluster, put, reboot
-from tests.support.plugins.tiers import costly_except
+from tests.support.plugins.tiers import costly, costly_except
 
 YEAR_NS = 365 * 86_400 * 10**9
 
@@ -96,7 +96,7 @@ async def test_node_raises_its_revision_once_and_others_join_it(site: Deployment
     assert {site.raft_node(one).machine.store.compacted for one in site.nodes.values()} == {raised}
 
 
-@pytest.mark.parametrize("has_peers", [True, False])
+@pytest.mark.parametrize("has_peers", [True, costly(False)])
 @pytest.mark.parametrize("version", costly_except([0, RAISED_REVISION - 1], [RAISED_REVISION - 1]))
 @on_deployment
 async def test_tokens_rise_across_two_restores_of_one_file(
@@ -155,6 +155,7 @@ async def test_power_cut_between_the_raise_and_the_first_request_leads_to_one_ra
     assert has_served and operations > 2
 
 
+@pytest.mark.costly
 @on_deployment
 async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Deployment) -> None:
     node = await found_alone(site, max_apply_version=RAISED_REVISION - 1)
@@ -168,6 +169,7 @@ async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Dep
     assert site.raft_node(node).machine.store.compacted == -1
 
 
+@pytest.mark.costly
 @on_deployment
 async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deployment) -> None:
     node = await found_alone(site)
@@ -185,7 +187,7 @@ async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deplo
 
 
 @pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
-@pytest.mark.parametrize("unread_count", [0, 2])
+@pytest.mark.parametrize("unread_count", [costly(0), 2])
 @on_deployment
 async def test_subscription_ends_when_its_client_follows(
     site: Deployment, how: str, unread_count: int
@@ -216,6 +218,7 @@ async def test_subscription_ends_when_its_client_follows(
             assert (await anext(named))[0] == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("active", "limit", "is_raised"), [(-1, -1, False), (-1, 0, True), (0, -1, True)])
 @on_deployment
 async def test_raise_needs_a_limit_or_an_active_version_that_allows_it(
@@ -242,6 +245,7 @@ async def test_restore_of_several_voters_keeps_the_revision(site: Deployment) ->
     assert await next_token(site, nodes[0]) < 1000
 
 
+@pytest.mark.costly
 def test_recovered_member_with_etcds_flags_keeps_its_revision() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put(cluster, "n1", b"value")

@@ -15,6 +15,7 @@ from tercet.net.common.tasks import in_background
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.deployment import Deployment
 from tests.support.net.membership import LOOSE, log_count, move_leader
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.costly
 
@@ -48,7 +49,7 @@ async def under_load(write: Callable[[], Awaitable[object]]) -> AsyncIterator[No
     assert successes >= 0.9 * RATE * (trio.current_time() - started_at)
 
 
-@pytest.mark.parametrize("needs_snapshot", [False, True])
+@pytest.mark.parametrize("needs_snapshot", [nightly(False), True])
 def test_nodes_with_peers_join_replace_and_leave_under_load(needs_snapshot: bool) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         site = Deployment(world, **(SHORT_LOG if needs_snapshot else {}))
@@ -73,7 +74,7 @@ def test_nodes_with_peers_join_replace_and_leave_under_load(needs_snapshot: bool
     tercet.SimulatedWorld(1).run(test)
 
 
-@pytest.mark.parametrize("auto_promote", [False, True])
+@pytest.mark.parametrize("auto_promote", [nightly(False), True])
 def test_learner_is_promoted_and_takes_over_under_load(auto_promote: bool) -> None:
     async def test(env: ClusterEnv) -> None:
         names = [*env.cluster.names, "n4"]

@@ -58,7 +58,7 @@ async def state_age() -> float:
     return float(re.findall(rb'^tercet_dns_state_age_seconds{datacenter="dc1"} (.*)', response.body, re.M)[0])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(int(os.environ.get("DISCOVERY_SEEDS", 2))))
 def test_dns_converges_after_faults_and_serves_only_registered_instances(seed: int) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
@@ -91,7 +91,7 @@ def test_dns_converges_after_faults_and_serves_only_registered_instances(seed: i
     tercet.SimulatedWorld(seed, members=3).run(test)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_dns_serves_the_same_instances_during_and_after_an_outage_and_reports_the_age() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("web", register, "10.9.0.1", {"10.9.0.1"}, set())
@@ -110,6 +110,7 @@ def test_dns_serves_the_same_instances_during_and_after_an_outage_and_reports_th
     tercet.SimulatedWorld(1, members=3).run(test)
 
 
+@pytest.mark.costly
 def test_dns_gives_servfail_until_the_first_listing_and_then_follows_changes_immediately() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         with world.cut(world.host("dns", serve_dns), "n1"):
@@ -130,6 +131,7 @@ def test_dns_gives_servfail_until_the_first_listing_and_then_follows_changes_imm
     tercet.SimulatedWorld(1, members=1).run(test)
 
 
+@pytest.mark.costly
 def test_tcp_serves_pipelined_queries_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "TCP_CONNECTIONS_MAX", 2)
 
@@ -152,7 +154,7 @@ def test_tcp_serves_pipelined_queries_and_bounds_connections(monkeypatch: pytest
     tercet.SimulatedWorld(1, members=1).run(test)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_registry_is_loaded_although_it_takes_longer_than_one_timeout() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db:

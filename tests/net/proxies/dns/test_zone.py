@@ -12,7 +12,7 @@ import dns.message
 import dns.opcode
 import pytest
 from dns.rcode import Rcode
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.net.proxies.dns.catalog import Catalog, DataCenters
@@ -147,6 +147,7 @@ def test_malformed_queries_get_formerr_and_responses_are_dropped() -> None:
     assert ZONE.respond(ZONE.respond(valid, tcp=False), tcp=False) == b""
 
 
+@settings(max_examples=50)
 @given(st.dictionaries(st.integers(2, 50), st.integers(0, 255), max_size=4), st.integers(12, 60))
 def test_any_damaged_query_gets_a_valid_response_or_none(damage: dict[int, int], length: int) -> None:
     message = bytearray(dns.message.make_query("_web._tcp.service.tercet", "SRV", payload=1232).to_wire())

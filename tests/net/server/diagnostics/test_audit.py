@@ -372,6 +372,7 @@ def test_batch_has_a_line_for_each_group_unless_it_is_rejected(field: str) -> No
     with_cluster(test, options={"machines": (definition_of(Vault),), "audit_log": PATH})
 
 
+@pytest.mark.costly
 def test_embedded_client_is_logged() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with tercet.member("embedded", audit_log=PATH) as db:
@@ -415,6 +416,7 @@ def test_change_is_logged_when_it_is_applied_after_its_request_has_ended(ending:
     in_cluster(test, audit_log=PATH, bcrypt_cost=4)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["full", "stalled"])
 def test_lines_that_a_failing_disk_loses_are_counted(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     healed = trio.Event()
@@ -464,6 +466,7 @@ def test_rejected_request_has_one_short_line_that_marks_each_omission() -> None:
     audited(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("limit", ["REJECTED_BURST_BYTES", "_REJECTED_HELD_BYTES_MAX"])
 def test_anonymous_flood_is_counted_and_hides_no_user(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_queue, limit, 1000)

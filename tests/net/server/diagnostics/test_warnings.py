@@ -43,6 +43,7 @@ def test_slow_request_is_logged_with_its_key_and_user_but_no_secret() -> None:
     )
 
 
+@pytest.mark.costly
 def test_suppressed_slow_requests_are_counted_and_audited_but_not_parsed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

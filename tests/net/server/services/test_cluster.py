@@ -12,6 +12,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 
@@ -29,7 +30,7 @@ async def gone_within(sim: SimWorld, client: RpcClient, key: bytes, seconds: flo
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, nightly(2), nightly(3)])
 def test_lease_renewed_through_a_follower_survives_a_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         other = follower(cluster)
@@ -50,6 +51,7 @@ def test_lease_renewed_through_a_follower_survives_a_leader_crash(seed: int) -> 
     in_cluster(test, seed=seed)
 
 
+@pytest.mark.costly
 def test_lease_expires_after_a_leader_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = cluster.leader()
@@ -67,6 +69,7 @@ def test_lease_expires_after_a_leader_crash() -> None:
     in_cluster(test, seed=4)
 
 
+@pytest.mark.costly
 def test_watch_on_a_follower_misses_no_event_across_a_leader_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         other = follower(cluster)
@@ -109,7 +112,7 @@ async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [6, 7, 8])
+@pytest.mark.parametrize("seed", [6, nightly(7), nightly(8)])
 def test_no_update_under_a_lock_is_lost_when_the_leader_crashes(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[bytes] = []

@@ -17,6 +17,7 @@ from tercet.net.world import World
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.server.service_harness import FakeCall, ServiceHarness
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_host import run_in_world
 
 OWN, N2, N3, LEARNER = 101, 102, 103, 104
@@ -310,7 +311,7 @@ def test_member_command_numbers_are_stable() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("downtime_seconds", [3.0, 3.25, 4.6, 5.3])
+@pytest.mark.parametrize("downtime_seconds", [nightly(3.0), 3.25, 4.6, nightly(5.3)])
 def test_change_is_accepted_5_seconds_after_a_member_has_become_ready(downtime_seconds: float) -> None:
     """Scripts for etcd wait that long, as its TestRuntimeReconfigRollingUpgrade does."""
 

@@ -266,6 +266,7 @@ def test_events_of_a_transaction_arrive_in_one_response() -> None:
     with_harness(test)
 
 
+@pytest.mark.costly
 def test_slow_client_uses_bounded_memory_and_misses_no_event() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         stream = harness.open(nursery, "Watch/Watch", window=1)
@@ -605,6 +606,7 @@ def test_shutdown_ends_streams_with_server_stopped() -> None:
 KEYS = st.sampled_from([b"a", b"b", b"ab"])
 
 
+@pytest.mark.costly
 @settings(max_examples=40, deadline=None)
 @given(
     st.lists(
@@ -646,6 +648,7 @@ def test_events_are_ordered_unique_and_complete_for_any_read_pattern(
     with_harness(test)
 
 
+@pytest.mark.costly
 @given(st.lists(st.tuples(st.integers(2, 6), st.integers(0, 50)), max_size=20), st.integers(0, 100))
 def test_responses_are_split_only_between_revisions(rows: list[tuple[int, int]], limit: int) -> None:
     events = [

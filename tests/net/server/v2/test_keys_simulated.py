@@ -19,6 +19,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 T = TypeVar("T")
@@ -41,6 +42,7 @@ def test_write_is_readable_on_other_members() -> None:
     in_cluster(test, enable_v2=True)
 
 
+@pytest.mark.costly
 def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         events: list[V2Reply] = []
@@ -84,9 +86,10 @@ def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch
                 monkeypatch.undo()
                 assert found[0] == found[1]
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
+@pytest.mark.costly
 def test_concurrent_large_listings_hold_one_tree_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,13 +122,13 @@ def test_concurrent_large_listings_hold_one_tree_copy(
     monkeypatch.setattr("tercet.net.server.v2.keys.LONG_NODES", 1)
     monkeypatch.setattr(Tree, "copy", counted)
     monkeypatch.setattr(SimCompute, "run", slowly)
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
     assert len(alive) == 9
     assert max(alive) == 1
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, nightly(2)])
 def test_key_expires_on_time_after_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = cluster.leader()
@@ -163,7 +166,7 @@ def test_form_content_type_variants_are_accepted(kind: str) -> None:
         async with client(sim, "n1") as one:
             assert (await one.request("GET", "/a")).node["value"] == "x"
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
 def test_unescaped_utf8_in_url_is_preserved() -> None:
@@ -174,9 +177,10 @@ def test_unescaped_utf8_in_url_is_preserved() -> None:
             for key in ("/a", "/größe"):
                 assert (await one.request("GET", key)).node["value"] == "ü"
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
+@pytest.mark.costly
 def test_last_of_concurrent_writes_determines_ttl() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def put(path: str, ttl: int) -> None:
@@ -201,6 +205,7 @@ def test_last_of_concurrent_writes_determines_ttl() -> None:
 JSON = "Content-Type: application/json\r\n"
 
 
+@pytest.mark.costly
 def test_user_change_without_leader_fails_without_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in ("n2", "n3"):
@@ -216,7 +221,7 @@ def test_deeply_nested_json_is_rejected_without_crash() -> None:
         for path in ("auth/users/a", "auth/roles/a", "members/1"):
             assert await put_raw(sim, f"/v2/{path}", JSON, body) == 400
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
 def test_non_text_credentials_are_rejected_without_crash() -> None:
@@ -225,10 +230,10 @@ def test_non_text_credentials_are_rejected_without_crash() -> None:
         assert await put_raw(sim, "/v2/auth/enable", "", "") == 200
         assert await put_raw(sim, "/v2/keys/a", "Authorization: Basic \xfc\r\n", "") == 401
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=1, enable_v2=True)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
@@ -254,6 +259,7 @@ async def _exchange(connection: Connection, line: str, headers: str = "", body: 
     return (await connection.receive(65536)).decode().removeprefix("HTTP/1.1 ")
 
 
+@pytest.mark.costly
 def test_repeated_get_never_returns_stale_cached_response() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as other:
@@ -306,18 +312,20 @@ def test_writes_stop_below_the_quota_without_an_alarm() -> None:
         async with cluster.client("v3") as other:
             await other.put(b"k", b"v")
 
-    in_cluster(test, enable_v2=True, quota_backend_bytes=256 << 10)
+    in_cluster(test, members=1, enable_v2=True, quota_backend_bytes=256 << 10)
 
 
+@pytest.mark.parametrize("members", [1, nightly(3)])
 @pytest.mark.parametrize("login", [None, ("reader", "p")], ids=["guest", "user"])
 @pytest.mark.parametrize("stream", ["true", "false"])
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_watch_ends_when_its_client_loses_the_permission(
-    login: tuple[str, str] | None, stream: str, is_idle: bool
+    login: tuple[str, str] | None, stream: str, is_idle: bool, members: int
 ) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         world, rule = sim.world_for("client"), '{"kv": {"read": ["/*"]}}'
-        root, watcher = V2Client(world, "n1", login=("root", "p")), V2Client(world, "n2", login=login)
+        root = V2Client(world, "n1", login=("root", "p"))
+        watcher = V2Client(world, cluster.names[-1], login=login)
 
         async def change(method: str, path: str, body: str = "") -> None:
             assert (await root.request_path(method, f"/v2/auth/{path}", body))[0] in (200, 201)
@@ -342,4 +350,4 @@ def test_watch_ends_when_its_client_loses_the_permission(
                 assert await watcher.next() is None
             assert not scope.cancelled_caught
 
-    in_cluster(test, enable_v2=True)
+    in_cluster(test, members=members, enable_v2=True)

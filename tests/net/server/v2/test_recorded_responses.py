@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tercet.net.connections.http_client import HttpExchange
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
@@ -48,6 +50,7 @@ def comparable(response: dict[str, Any], path: str) -> dict[str, Any]:
     return response | {"answer": body}
 
 
+@pytest.mark.costly
 def test_responses_match_etcd_recording() -> None:
     different = []
 
