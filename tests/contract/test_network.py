@@ -16,6 +16,7 @@ from tests.support.contract.machines import Machine
 from tests.support.contract.streams import Stream, pair, port_of, receive_exactly
 
 
+@pytest.mark.costly
 def test_trio_accepts_the_connection_as_a_half_closeable_stream(machine: Machine) -> None:
     async def body(world: World) -> None:
         async def maker() -> tuple[Stream, Stream]:

@@ -123,6 +123,7 @@ def test_cpython_frees_the_object(
         gc.enable()
 
 
+@pytest.mark.costly
 @each_use
 @pytest.mark.parametrize("preempt", [Preempt.NEVER, Preempt.CALLS | Preempt.CODE | Preempt.DELAYS])
 def test_simulation_frees_the_object(use: Callable[[Item], None], preempt: Preempt) -> None:

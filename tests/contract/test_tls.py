@@ -83,6 +83,7 @@ def test_bytes_round_trip_in_both_directions(machine: Machine, files: Files) -> 
     machine.run(body)
 
 
+@pytest.mark.costly
 def test_try_send_reports_partial_writes_and_loses_nothing(machine: Machine, files: Files) -> None:
     """The kernel buffer fills up midway, and the rest is sent with both ``try_send`` and ``send_all``."""
 
@@ -219,6 +220,7 @@ def test_unix_sockets_connect_and_carry_bytes(machine: Machine, tmp_path: Path) 
     machine.run(body)
 
 
+@pytest.mark.costly
 def test_tls_stream_passes_trio_conformance_checks(files: Files) -> None:
     """Real ports only, because the checks need Trio's default clock."""
     from tercet.net.real.world import real_world

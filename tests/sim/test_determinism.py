@@ -33,7 +33,7 @@ def here() -> dict[int, str]:
     return {seed: toy.digest(seed) for seed in SEEDS}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_rerun_in_same_process_has_same_digest(here: dict[int, str]) -> None:
     assert {seed: toy.digest(seed) for seed in reversed(SEEDS)} == here
 
@@ -44,6 +44,7 @@ def test_digest_is_independent_of_process_and_hash_seed(here: dict[int, str], ha
     assert _in_a_process(hash_seed, SEEDS[::-1]) == here
 
 
+@pytest.mark.costly
 def test_different_seeds_have_different_digests(here: dict[int, str]) -> None:
     assert len(set(here.values())) == len(SEEDS)
 

@@ -27,11 +27,12 @@ from tercet.sim.run import Setup, run_simulation
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.sim import load
 from tests.support.simulated_cluster import run_checked
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_three_members_serve_and_converge_without_faults() -> None:
     result, clients = load.run(1, schedule=())
     assert result.violations == []
@@ -40,7 +41,7 @@ def test_three_members_serve_and_converge_without_faults() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("nodes", [1, 5])
+@pytest.mark.parametrize("nodes", [1, nightly(5)])
 def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     schedule = (Fault(1000, "power-cut", 1000, ("n1",)),)
     result, clients = load.run(2, nodes=nodes, schedule=schedule)
@@ -73,7 +74,7 @@ def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     assert clients.completed > 100
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_recorded_trace_verifies() -> None:
     parts: list[bytes] = []
     schedule = (Fault(1500, "kill", 500, ("leader",)), Fault(3000, "isolate-leader", 1500, ("leader",)))
@@ -139,12 +140,13 @@ def test_command_prints_one_json_object_per_seed() -> None:
     assert needed <= set(rows[0])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_members_get_the_options_of_the_workload() -> None:
     outcome, _ = plans.run_plan(plans.Plan(seed=1, seconds=1.0, workloads=("v2",)))
     assert outcome.verdict == "valid", outcome.reason
 
 
+@pytest.mark.costly
 def test_run_in_which_every_operation_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     without_machine = msgspec.structs.replace(WORKLOADS["machine-register"], options={})
     monkeypatch.setattr(plans, "WORKLOADS", {**WORKLOADS, "machine-register": without_machine})
@@ -221,7 +223,7 @@ def test_seed_ranges_include_both_ends() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", nightly_except(range(6), [0, 1]))
 def test_crashed_leader_records_no_further_step(seed: int) -> None:
     steps = []
     simulation = Simulation(seed, members=3, listeners=(lambda name, event, *_: steps.append((name, event)),))

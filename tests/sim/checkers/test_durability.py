@@ -31,6 +31,7 @@ from tercet.sim.world.disk import SimDisk
 from tercet.sim.world.disk_port import DiskPort
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim import load
 from tests.support.simulated_cluster import in_cluster
 
@@ -141,15 +142,15 @@ def _skip_start_count(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(("plant", "words"), [
     (None, ""),
-    (_without_sync, "but its disk has term 0|the log is empty"),
+    nightly(_without_sync, "but its disk has term 0|the log is empty"),
     (_persisted_before_fsync_returns, "it reported entry .* as persisted"),
-    (_send_before_persist, "but its disk has term"),
-    (_skip_wal_directory_sync, "but its disk has term 0|the log is empty"),
-    (_skip_hard_state, "in term"),
+    nightly(_send_before_persist, "but its disk has term"),
+    nightly(_skip_wal_directory_sync, "but its disk has term 0|the log is empty"),
+    nightly(_skip_hard_state, "in term"),
     (_release_log_before_commit, "it could not recover from a power cut: the log begins with entry"),
-    (_reset_log_before_install, "it could not recover from a power cut: the log starts after entry"),
+    nightly(_reset_log_before_install, "it could not recover from a power cut: the log starts after entry"),
     (_treat_torn_record_as_corrupt, "it could not recover from a power cut during an fsync: "),
-    (_skip_start_count, "it uses start count 1 after 0, and its disk has 0"),
+    nightly(_skip_start_count, "it uses start count 1 after 0, and its disk has 0"),
 ])  # fmt: skip
 def test_planted_durability_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None] | None, words: str, monkeypatch: pytest.MonkeyPatch
@@ -192,7 +193,9 @@ def test_single_member_skipping_fsync_is_detected() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("seed", "pause", "kills"), [(1, 100, (300, 600, 900)), (3, 30, (290, 387, 501))])
+@pytest.mark.parametrize(
+    ("seed", "pause", "kills"), [nightly(1, 100, (300, 600, 900)), (3, 30, (290, 387, 501))]
+)
 def test_start_count_reuse_after_kill_in_blocking_sync_is_allowed(
     seed: int, pause: int, kills: tuple[int, ...]
 ) -> None:

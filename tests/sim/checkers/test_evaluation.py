@@ -39,6 +39,7 @@ def _forget_and_miscount(self: Sessions, session: _Session) -> None:
     session.user.command_count += 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plant", "rule"), [
     (resolve_mutation("overdue-timer-fires-twice").apply, "evaluation equals application"),
     (partial(replaced, Sessions, "_delete_oldest_results", _forget_and_miscount),

@@ -83,7 +83,7 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
         found: list[str] = []
         for name in ("n2", "n3"):
             schedule = (Fault(500, "isolate", 5000, (name,)), Fault(700, "move-leader", 0, (name,)))
-            found += map(str, load.run(1, schedule=schedule)[0].violations)
+            found += map(str, load.run(1, clients=1, schedule=schedule)[0].violations)
         return found
 
     assert problems() == []
@@ -91,7 +91,7 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert "transfer has blocked proposals for 21 ticks" in problems()[0]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_leader_that_never_retries_a_failed_snapshot_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def problems() -> list[str]:
         knobs = {

@@ -50,6 +50,7 @@ def test_leaked_slot_is_reported() -> None:
     assert violations_after(leak, 1.1) == [expected]
 
 
+@pytest.mark.costly
 def test_lock_that_is_never_released_exceeds_the_deadline_of_the_commit() -> None:
     def lock(member: Components) -> None:
         member[Committer]._busy.acquire_nowait()
@@ -102,7 +103,7 @@ def test_task_of_an_embedded_member_that_returns_is_reported(monkeypatch: pytest
         tercet.SimulatedWorld(1).run(test)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_task_of_a_disabled_feature_may_end_after_a_pause_at_any_step_of_the_start() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         await world.wait_until_healed()

@@ -94,6 +94,7 @@ def test_copies_lose_power_before_a_directory_sync(monkeypatch: pytest.MonkeyPat
     assert set(models) == {"posix"}
 
 
+@pytest.mark.costly
 def test_recovery_of_copies_does_not_change_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     digests = set()
     for rate in (0.0, 1.0):

@@ -28,11 +28,12 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.run import ClientContext, Result, Setup, run_simulation
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim import load
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("planted", [False, True])
+@pytest.mark.parametrize("planted", [nightly(False), True])
 def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Applier.apply_chunk
     others: list[int] = []
@@ -142,9 +143,9 @@ def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("plant", "words"), [
-    (_key_waiters_sleep, "does not wake the Lock and Election calls"),
+    nightly(_key_waiters_sleep, "does not wake the Lock and Election calls"),
     (_new_state_is_not_saved, "puts is absent on n3"),
-    (_rows_of_an_abandoned_transfer_remain, "the group of rows 'old'"),
+    nightly(_rows_of_an_abandoned_transfer_remain, "the group of rows 'old'"),
     (_watchers_skip_the_snapshot, "a watch of b'key' continues at revision"),
 ])  # fmt: skip
 def test_installed_snapshot_is_compared_with_the_log(

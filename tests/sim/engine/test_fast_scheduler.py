@@ -124,6 +124,7 @@ def test_awaiting_foreign_awaitable_raises_type_error() -> None:
     assert engine.now == SECOND
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("plan", ["1,pause@2+5:c1", "2,pct,kill@3+2:c2"])
 def test_tasks_of_a_user_run_on_the_fast_scheduler_in_trios_order(
     plan: str, monkeypatch: pytest.MonkeyPatch

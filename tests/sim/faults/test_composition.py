@@ -17,6 +17,8 @@ from tercet.sim.faults.catalog import KINDS, Trait
 from tercet.sim.testbed.fault_handle import FaultHandle
 from tercet.sim.testbed.world import WorldControl
 
+from tests.support.plugins.tiers import nightly_except
+
 STOPPING = ["kill", "power-cut", "power-cut-all", "pause", "kill-process", "terminate", "new-address"]
 NETWORK = [
     name
@@ -24,6 +26,19 @@ NETWORK = [
     if kind.acts_on == "network" and kind.durations[1] and Trait.MEMBER_ONLY not in kind.traits
 ]
 LASTING = [*STOPPING, *NETWORK, "mtu", "slow-cpu", "slow-disk", "slow-dns", "dns-outage", "no-record"]
+#: Each of these meets every lasting fault.
+FIRST_IN_CI = [
+    "kill",
+    "power-cut",
+    "pause",
+    "partition",
+    "one-way",
+    "latency",
+    "loss",
+    "clog",
+    "slow-disk",
+    "dns-outage",
+]
 
 
 async def work(steps: list[None]) -> None:
@@ -82,7 +97,7 @@ def effects_alone(name: str, amount: int, clients: int = 3) -> dict[object, floa
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("first", LASTING)
+@pytest.mark.parametrize("first", nightly_except(LASTING, FIRST_IN_CI))
 def test_each_of_two_faults_keeps_its_effect_until_its_own_end(first: str) -> None:
     alone = {fault: effects_alone(*fault) for fault in product(LASTING, (20, 10))}
     assert all(alone.values())
@@ -103,6 +118,7 @@ def test_each_of_two_faults_keeps_its_effect_until_its_own_end(first: str) -> No
     SimulatedWorld(1, clients=3).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "name", [name for name in NETWORK if name != "ring"]
 )  # its shape depends on the size
@@ -239,6 +255,7 @@ def test_clock_offset_outlasts_another_fault(other: str) -> None:
     SimulatedWorld(1, clients=1).run(test)
 
 
+@pytest.mark.costly
 def test_program_that_is_paused_when_the_test_ends_does_not_fail_it() -> None:
     """Some of its tasks are then cancelled, while others die."""
 

@@ -7,16 +7,26 @@ import pytest
 from tercet.sim.faults.catalog import KINDS, Fault
 
 from tests.support.plugins.seeds import Scan
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.sim.faults.effects import EFFECTS
 from tests.support.sim.load import run
 
-#: Each of these shares its code with another kind.
-VARIANTS = {"no-responses", "no-heartbeats", "no-reads", "stall-after-apply"}
+#: One fault of each family. The tests of the nemesis, the operator and the checkers also inject the others.
+SAMPLE = {
+    "corrupt",
+    "duplicate",
+    "no-appends",
+    "fault-at-rare-point",
+    "stall-after-fsync",
+    "torn-write",
+    "disk-full",
+    "rot",
+    "forgetful-disk",
+}
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", nightly_except(EFFECTS, EFFECTS.keys() - VARIANTS))
+@pytest.mark.parametrize("kind", nightly_except(EFFECTS, SAMPLE))
 def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     point, least, others = EFFECTS[kind]
     row = KINDS[kind]
@@ -33,7 +43,7 @@ def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("point", ["wal.rotate.renamed", "committer.commit.before"])
+@pytest.mark.parametrize("point", [nightly("wal.rotate.renamed"), "committer.commit.before"])
 def test_io_error_at_a_failpoint_stops_the_member_until_it_is_restarted(point: str) -> None:
     fault = Fault(100, f"disk-errors:{point}", 2900, ("n2",), 1)
     result, _ = run(1, seconds=3.0, schedule=(fault,), options={"wal_segment_bytes": 4096})

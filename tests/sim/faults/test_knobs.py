@@ -91,6 +91,7 @@ def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
     assert outcome.operations > 50
 
 
+@pytest.mark.costly
 def test_seeds_vary_in_number_of_knobs() -> None:
     drawn = [generate_knobs(seed) for seed in range(200)]
     assert drawn[7] == generate_knobs(7)

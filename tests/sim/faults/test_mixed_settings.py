@@ -25,6 +25,7 @@ def timings(cluster: Cluster) -> list[tuple[int, int, bool]]:
     return [(config.tick_ms, config.election_ticks, config.read_only_lease) for config in configs]
 
 
+@pytest.mark.costly
 def test_settings_differ_between_members_and_change_at_restarts() -> None:
     simulation = Simulation(1, members=5)
     cluster = simulation.cluster

@@ -28,6 +28,7 @@ from tercet.sim.recording.timeline import Timeline
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
 
+from tests.support.plugins.tiers import costly_except
 from tests.support.sim.load import OPERATIONS
 
 NODES = ("n1", "n2", "n3")
@@ -124,6 +125,7 @@ def sample_fault(kind: str) -> Fault:
                  amount=max(row.amounts[1] // 2, row.amounts[0], 2) if row.unit else 0)  # fmt: skip
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", parse_kinds("process,failed-call"))
 def test_process_fault_does_not_apply_to_a_member(kind: str) -> None:
     """These kinds act on a user's programs; the tests in ``tests/sim/host_os`` show their effects."""
@@ -131,7 +133,11 @@ def test_process_fault_does_not_apply_to_a_member(kind: str) -> None:
     assert nemesis.fired == {}
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in parse_kinds("process,failed-call")])
+KINDS_WITHOUT_PROGRAMS = [kind for kind in KINDS if kind not in parse_kinds("process,failed-call")]
+QUICK_SAMPLE = ["partition", "loss", "kill", "power-cut", "pause", "slow-disk", "lying-disk", "clock-rate"]
+
+
+@pytest.mark.parametrize("kind", costly_except(KINDS_WITHOUT_PROGRAMS, QUICK_SAMPLE))
 def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
     fault = sample_fault(kind)
     if kind == "crash-at-network":
@@ -230,6 +236,7 @@ def test_armed_fault_is_described_with_its_ordinal() -> None:
     assert line.strip() == "0.185 s  crash-in-sync no. 2 on leader for 0.200 s"
 
 
+@pytest.mark.costly
 def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
     faults = [fault for seed in range(400) for fault in generate_schedule(seed, NODES, 15.0)]
     drawn = {fault.kind.partition(":")[0] for fault in faults}

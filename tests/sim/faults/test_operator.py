@@ -19,7 +19,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import Operator, call_unary
 from tercet.sim.run import Result
 
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.sim.faults.effects import EFFECTS
 from tests.support.sim.load import OPERATIONS, run
 
@@ -29,19 +29,19 @@ DURATION_MS = 2500
 def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, size: int = 3) -> Result:
     duration = DURATION_MS if kind in ("compact", "grow", "auth") else 0
     fault = Fault(1000, kind, duration, () if kind in ("grow", "auth") else targets, amount)
-    result, _ = run(3, nodes=size, seconds=4.0, schedule=(fault,))
+    result, _ = run(3, nodes=size, seconds=4.0, clients=1, schedule=(fault,))
     assert result.violations == []
     assert result.faults_fired == {kind: 1}
     return result
 
 
 JOBS = set(OPERATIONS) - set(EFFECTS) - {"leave", "bad-row", "faulty-check", "same-name"}  # which need peers
-#: The tests below also run these jobs.
-JOBS_WITH_OWN_TESTS = {"auth", "compact", "grow", "move-leader", "replace"}
+#: The tests below, or those of the testbed, also start the other jobs.
+JOBS_IN_CI = {"database-full", "expire-tokens", "replace", "revoke-permission", "shutdown"}
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", nightly_except(sorted(JOBS), JOBS - JOBS_WITH_OWN_TESTS))
+@pytest.mark.parametrize("kind", nightly_except(sorted(JOBS), JOBS_IN_CI))
 def test_every_job_finishes_and_leaves_a_healthy_cluster(kind: str) -> None:
     run_with(kind)
 
@@ -53,7 +53,7 @@ def test_compaction_repeats_while_fault_is_active() -> None:
     assert [revision for _, revision in compactions] == sorted(revision for _, revision in compactions)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_move_leader_causes_an_election() -> None:
     assert (
         len(run_with("move-leader", targets=("n2",)).elections)
@@ -67,7 +67,7 @@ def test_grow_with_the_amount_1_leaves_a_healthy_cluster() -> None:
     run_with("grow", amount=1)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_replaced_member_does_not_return() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4000, "kill", 500, ("n1",)))
     result, load = run(4, schedule=faults)
@@ -83,11 +83,11 @@ def test_replace_skips_single_member_cluster() -> None:
 @pytest.mark.costly
 def test_wiped_member_restarts_after_power_cut() -> None:
     faults = (Fault(100, "wipe", 0, ("n2",)), Fault(4000, "power-cut-all", 1000))
-    result, _ = run(3, schedule=faults)
+    result, _ = run(3, clients=1, schedule=faults)
     assert result.violations == []
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_job_on_removed_member_does_not_fire() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4500, "defragment", 0, ("n1",)))
     result, _ = run(4, schedule=faults)
@@ -109,7 +109,7 @@ def test_auth_is_enabled_although_the_cluster_is_down_at_first() -> None:
     assert any("enabled authentication" in line for line in result.logs["n1"])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -128,7 +128,7 @@ def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: pytest.MonkeyPatch) -> None:
     operators: list[Operator] = []
     sizes: list[int] = []
@@ -159,7 +159,7 @@ def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: 
     assert (result.violations, sizes) == ([], [3])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 is isolated before n4 is added, so its list lacks n4 although the removal has not happened."""
     lost_requests: list[str] = []
@@ -177,7 +177,7 @@ def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.Monkey
     assert len(lost_requests) == 4
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 is isolated before n2 is removed, so its list has an n2 although the addition has not happened."""
     lost_requests: list[str] = []
@@ -201,10 +201,10 @@ def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.Monk
     [
         ("grow", (), ["ADD", "REMOVE"]),
         ("wipe", ("n1",), ["REMOVE", "ADD"]),
-        ("replace", ("n2",), ["REMOVE", "ADD"]),
+        nightly("replace", ("n2",), ["REMOVE", "ADD"]),
         ("leave", ("n1", "n2"), ["REMOVE", "ADD"]),
         ("cut-tail", ("n2",), ["REMOVE", "ADD"]),
-        ("misread", ("n2",), ["REMOVE", "ADD"]),
+        nightly("misread", ("n2",), ["REMOVE", "ADD"]),
         ("bad-row", ("n2",), ["REMOVE", "ADD"]),
         ("faulty-check", (), []),
         ("same-name", ("n2",), []),

@@ -19,6 +19,8 @@ from tercet.net.startup import revision_raise
 from tercet.sim.checkers.membership import MembershipChecker
 from tercet.sim.cluster import SimMember
 
+from tests.support.plugins.tiers import nightly
+
 
 def run(runbook: str, seed: int) -> RunResult:
     plan = Plan(
@@ -72,10 +74,20 @@ BUGS = [
     ("lost-disks", "tokens rise across a restore", revision_raise, "target_at", lambda *_: 10**9),
     ("lost-disks", "each restore has a new incarnation", revision_raise, "new_incarnation_id", lambda *_: 7),
 ]
+#: CI plants a bug in each runbook.
+RULES_IN_CI = {
+    "one founding",
+    "a departure keeps the quorum",
+    "no voter is evicted",
+    "a recovery leaves one cluster",
+}
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("runbook", "rule", "owner", "name", "bug"), BUGS)
+@pytest.mark.parametrize(
+    ("runbook", "rule", "owner", "name", "bug"),
+    [row if row[1] in RULES_IN_CI else nightly(*row) for row in BUGS],
+)
 def test_runbook_finds_a_planted_bug(
     runbook: str, rule: str, owner: Any, name: str, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,6 +28,7 @@ from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 from tests.tools.default_campaign import default_plans
 
 _serve_reverse = Peers._serve_reverse
@@ -48,6 +49,7 @@ def run(runbook: str, seed: int) -> RunResult:
     return run_plan(plan)[0]
 
 
+@pytest.mark.costly
 def test_default_campaign_follows_every_runbook_after_its_opening() -> None:
     runbooks = [plan.runbook for plan in default_plans(range(1, 61))]
     assert set(runbooks[:OPENING_RUNS]) <= {"", *PEERS_RUNBOOKS} <= set(runbooks[:20])
@@ -127,7 +129,17 @@ BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("promise", BUGS)
+@pytest.mark.parametrize(
+    "promise",
+    nightly_except(
+        BUGS,
+        [
+            "recovery keeps acknowledged writes",
+            "a restore bumps the revision",
+            "a healthy learner is promoted",
+        ],
+    ),
+)
 def test_runbook_detects_a_broken_promise(promise: str, scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
     runbook, owner, attribute, bug = BUGS[promise]
     monkeypatch.setattr(owner, attribute, bug)

@@ -72,7 +72,9 @@ async def keeps_saved_state(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("sync_file", "sync_directory"), [(False, False), (False, True), (True, False)])
+@pytest.mark.parametrize(
+    ("sync_file", "sync_directory"), [nightly(False, False), (False, True), (True, False)]
+)
 def test_replacing_a_file_without_both_syncs_fails_and_replays(sync_file: bool, sync_directory: bool) -> None:
     save = partial(save_file, sync_file=sync_file, sync_directory=sync_directory)
 

@@ -48,6 +48,7 @@ SOURCES = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("source", SOURCES.values(), ids=SOURCES)
 def test_entropy_depends_only_on_the_seed(source: Callable[[], object]) -> None:
     first, again, other = (result_of(lambda: (source(), source()), seed) for seed in (7, 7, 8))
@@ -219,6 +220,7 @@ def test_main_process_of_a_host_starts_with_empty_context_variables() -> None:
     assert seen == ["unset"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["start", "stop", "move_to", "shift", "fixture.move_to", "fixture.shift"])
 def test_time_machine_is_refused_during_a_run(name: str) -> None:
     travel = time_machine.travel(1000, tick=False)

@@ -21,6 +21,7 @@ from tercet.sim.host_os.disk_errors import FAULTS_OF_CALL
 from tercet.sim.search.plan import read_plan
 from tercet.sim.testbed.world import SimulatedWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.searches import replace_atomically, search
 
 #: Each call, given a descriptor of the file "old", and whether its manual page lists ENOSPC.
@@ -171,6 +172,7 @@ async def in_a_task() -> None:
     save()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "program",
     [
@@ -211,6 +213,7 @@ def test_fault_that_the_test_injects_itself_reaches_the_test() -> None:
     SimulatedWorld(0).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["no-space", "short-write", "io-error"])
 @pytest.mark.parametrize(("delay", "failures"), [(0.3, 4), (0, 32)])
 def test_lasting_fault_ends_after_its_duration_or_32_calls(kind: str, delay: float, failures: int) -> None:
@@ -232,7 +235,7 @@ def test_program_restarts_until_the_disk_has_space() -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "record"),
-    [("no-space", lambda old, new: os.rename(old, new)), ("io-error", lambda old, _: os.unlink(old))],
+    [("no-space", lambda old, new: os.rename(old, new)), nightly("io-error", lambda old, _: os.unlink(old))],
 )
 def test_search_fails_the_call_that_records_a_failure(kind: str, record: Callable[[str, str], None]) -> None:
     def work(_: list[int]) -> None:
@@ -255,7 +258,7 @@ def ignore_short_write(_: list[int]) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("faults", ["all", "disk-full"])
+@pytest.mark.parametrize("faults", [nightly("all"), "disk-full"])
 def test_search_finds_an_ignored_short_write(faults: str) -> None:
     report = search(ignore_short_write, 100, faults=faults)
     assert "short-write c1, right before c1 calls write on /data/new in ignore_short_write" in report

@@ -302,6 +302,7 @@ def holds_tasks_and_sockets() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("program", [holds_a_coroutine, holds_a_coroutine_on_trio, holds_tasks_and_sockets])
 def test_what_a_killed_program_leaves_behind_fails_no_test(program: Callable[[], Any]) -> None:
     @tercet.simulate(clients=1, faults="none", seeds=1)

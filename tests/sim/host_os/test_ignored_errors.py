@@ -134,6 +134,7 @@ def run(program: Callable[[Raise], None], kind: type[BaseException], *, has_faul
     SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("program", SOURCES)
 def test_ignored_error_fails_the_test_until_a_fault_may_explain_it(program: Callable[[Raise], None]) -> None:
     with pytest.raises(KeyError) as caught:
@@ -145,6 +146,7 @@ def test_ignored_error_fails_the_test_until_a_fault_may_explain_it(program: Call
     run(program, ConnectionResetError)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_killed", [False, True], ids=["cancelled", "killed"])
 def test_neither_a_kill_nor_a_late_cancellation_hides_a_failed_assertion(is_killed: bool) -> None:
     async def test(kind: type[Exception], world: SimulatedWorld) -> None:
@@ -296,6 +298,7 @@ class SeatsWithBadConversion(Seats, name="seats", version=2):
         return {"row": old["conversion"]}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("new_class", "message"), [(SeatsWithBadUpgrade, "upgrade"), (SeatsWithBadConversion, "conversion")]
 )

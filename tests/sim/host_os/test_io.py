@@ -96,6 +96,7 @@ def test_seed_chooses_whether_recv_returns_between_two_packets(delay: int, expec
     assert outcomes(program) == expected
 
 
+@pytest.mark.costly
 def test_seed_chooses_the_order_of_epoll() -> None:
     def program() -> bool:
         one, other = socket.socketpair()

@@ -61,7 +61,7 @@ def test_virtual_time_passes_while_anyio_repeats_the_cancellation_of_a_lost_lock
         async with tercet.connect() as db:
             with pytest.raises(tercet.LeaseLost):
                 async with db.lock("lock") as held, asyncio.TaskGroup() as group:
-                    group.create_task(anyio.to_thread.run_sync(time.sleep, 0.2))
+                    group.create_task(anyio.to_thread.run_sync(time.sleep, 0.05))
                     await db.delete(held.key, held=tercet.UNFENCED)
 
     async def test(world: SimulatedWorld) -> None:

@@ -277,6 +277,7 @@ def terminate(function: Callable[[], Any]) -> tuple[list[str], int]:
     return SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "program",
     [on_asyncio, on_trio, lambda: trio.run(on_trio), exits_on_trio, pauses, exits_in_accept,

@@ -374,6 +374,7 @@ def with_bare_except() -> None:
                 write_and_connect()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "program", [with_finally, lambda: asyncio.run(with_finally_in_tasks()), with_bare_except]
 )
@@ -531,7 +532,7 @@ def test_tercet_clients_exclude_each_other_and_repeat_their_digest(client: Calla
     assert worlds[0].digest == worlds[1].digest
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("client", CLIENTS.values(), ids=CLIENTS)
 @tercet.simulate(members=3, clients=2, seeds=4)
 async def test_tercet_clients_end_every_call_under_faults(

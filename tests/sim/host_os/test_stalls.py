@@ -118,7 +118,7 @@ def test_search_stalls_the_holder_of_a_lock_that_expires() -> None:
     assert "stall-" in report_of(worker, "pause")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_search_without_faults_finds_a_race_between_two_sql_statements() -> None:
     def worker(owners: list[int]) -> None:
         with closing(sqlite3.connect("db", isolation_level=None)) as db:

@@ -138,6 +138,7 @@ WAITS: dict[str, Callable[[], object]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
 def test_alarm_interrupts_a_wait(wait: Callable[[], object]) -> None:
     def program() -> None:

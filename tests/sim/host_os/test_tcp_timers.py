@@ -61,6 +61,7 @@ async def miss_two_probes(world: SimulatedWorld) -> None:
         await trio.sleep(IDLE_SECONDS + INTERVAL_SECONDS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fault", "keepalive", "expected"),
     [
@@ -170,6 +171,7 @@ KEEPALIVE = {"SO_KEEPALIVE": 1, "TCP_KEEPIDLE": 4, "TCP_KEEPINTVL": 2, "TCP_KEEP
 STILL_WAITING = ("still waiting", 2000)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("cut_seconds", "arrival"), [(5, 6), (18, 25), (61, 102), (301, 325), (800, 805)])
 def test_data_arrives_with_the_first_retransmission_after_a_cut(cut_seconds: int, arrival: int) -> None:
     assert Ends(sends(b"x"), receives).run(cut_for(cut_seconds)) == [(b"", arrival), (b"x", arrival)]
@@ -233,6 +235,7 @@ def test_window_probe_detects_a_receiver_that_has_lost_power() -> None:
     assert Ends(sends(bytes(1_000_000)), sleeps).run(reboot_with_full_buffer) == [("ECONNRESET", 13)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("options", "cut_seconds", "expected"),
     [
@@ -270,6 +273,7 @@ def test_connect_retries_and_the_server_sees_only_a_complete_handshake(
     SimulatedWorld(0, limit=1000).run(main)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("option", "value"),
     [

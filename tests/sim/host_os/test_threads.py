@@ -35,7 +35,7 @@ from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.sim.host_os.thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
 
 SETUP = WorldConfig(members=0, clients=1, limit=600)
@@ -66,7 +66,7 @@ def find(program: Callable[[], object], faults: str = "none") -> tuple[BaseExcep
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("bug", nightly_except(BUGS, BUGS[:2]))
+@pytest.mark.parametrize("bug", nightly_except(BUGS, BUGS[1:2]))
 def test_search_shrinks_a_thread_bug_to_preemptions_that_the_corrected_program_survives(bug: Any) -> None:
     error, plan = find(partial(bug, False))
     assert not plan.preempt and 1 <= len(plan.schedule) <= 3
@@ -76,6 +76,7 @@ def test_search_shrinks_a_thread_bug_to_preemptions_that_the_corrected_program_s
     assert_passes(lambda world: world.run_clients(bug, True))
 
 
+@pytest.mark.costly
 def test_main_thread_is_preempted_inside_python_code() -> None:
     def program() -> None:
         threading.Thread(target=time.sleep, args=[1]).start()
@@ -87,7 +88,7 @@ def test_main_thread_is_preempted_inside_python_code() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", nightly_except(MODES, [MODES[0], MODES[-1]]))
 def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
     play(use_the_standard_library)  # fills caches, as the first run of a search does
     for seed in range(5):
@@ -97,7 +98,7 @@ def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
         assert (listed.digest, listed.timeline) == (chosen.digest, chosen.timeline)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_preemptions_repeat_in_a_new_process_with_cold_caches() -> None:
     play(use_the_standard_library)
     results = [play(use_the_standard_library, TestPlan(seed, preempt=~Preempt.NEVER)) for seed in range(8)]
@@ -174,7 +175,9 @@ async def share_a_lock_with_a_trio_task() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("program", [use_the_standard_library, serve_http, share_a_lock_with_a_trio_task])
+@pytest.mark.parametrize(
+    "program", [use_the_standard_library, nightly(serve_http), share_a_lock_with_a_trio_task]
+)
 def test_correct_program_passes_under_preemption(program: Callable[[], object]) -> None:
     assert_passes(lambda world: world.run_clients(program))
 
@@ -261,6 +264,7 @@ def test_joining_a_thread_that_needs_the_callers_lock_is_a_deadlock() -> None:
     assert "to end" in str(error := play(program).error) and isinstance(error, Deadlock)
 
 
+@pytest.mark.costly
 def test_cycle_that_a_third_thread_or_a_timeout_breaks_is_no_deadlock() -> None:
     a, b = threading.Lock(), threading.Lock()
     cycle = partial(nest_bare, a, b), partial(nest_bare, b, a)
@@ -322,6 +326,7 @@ def test_program_has_no_children_and_cannot_interrupt_the_test() -> None:
 # -- hangs ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_polling_trio_task_is_charged_time() -> None:
     async def program() -> None:
         deadline, flags = trio.current_time() + 5, list[bool]()

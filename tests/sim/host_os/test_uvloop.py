@@ -20,6 +20,7 @@ async def main():
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "start",
     [

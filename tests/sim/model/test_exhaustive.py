@@ -61,7 +61,7 @@ def test_core_is_valid_in_every_interleaving(scope: Scope) -> None:
     assert finding.verdict == "valid", finding
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_search_is_deterministic() -> None:
     scope = Scope(terms=1, entries=1, crashes=1)
     findings = [Search(scope).run() for _ in range(2)]
@@ -106,6 +106,7 @@ def without_fixed_responses(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Interner, "fixed_responses", lambda *_: None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("without", [without_echoes, without_dead, without_fixed_responses])
 @pytest.mark.parametrize(
     "scope",
@@ -268,7 +269,7 @@ def test_counterexample_trace_verifies_only_with_the_bug(tmp_path: Path) -> None
         assert verify(read_trace(path.read_bytes()).records).verdict == "valid"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_progress_is_printed_as_lines_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

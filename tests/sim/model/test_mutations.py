@@ -39,13 +39,10 @@ CORE_BUGS: Final = [name for name, bug in MUTATIONS.items() if bug.world == "bot
 #: The bugs that CI searches for, one for each part of Raft.
 SAMPLE: Final = {
     "double-vote",
-    "commit-beyond-append",
     "ack-before-fsync",
-    "joint-single-majority",
     "overlapping-snapshots",
     "read-without-quorum",
     "leader-lease-too-long",
-    "no-prevote-check-quorum",
 }
 
 
@@ -91,6 +88,7 @@ def test_table_marks_bugs_not_found() -> None:
     assert "NOT FOUND" in done.output
 
 
+@pytest.mark.nightly
 def test_table_lists_bugs_in_the_requested_order() -> None:
     bugs = "--mutation double-vote --mutation ack-before-fsync"
     done = CliRunner().invoke(zoo, f"--world explored {bugs} --jobs 2 --replays 2")

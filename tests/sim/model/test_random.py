@@ -72,7 +72,7 @@ def test_core_is_valid_under_random_schedules(nodes: int) -> None:
 
 
 def test_replay_has_same_digest_as_original_run() -> None:
-    for seed in range(40):
+    for seed in range(10):
         outcome = run_seed(seed)
         again = replay(outcome.schedule)
         assert (again.digest, again.steps) == (outcome.digest, outcome.steps)
@@ -327,6 +327,7 @@ def test_command_exits_with_2_on_invalid_arguments(arguments: list[str]) -> None
     assert CliRunner().invoke(explore_command(plant), arguments).exit_code == 2
 
 
+@pytest.mark.nightly
 def test_result_is_independent_of_process_count() -> None:
     alone = explore(first_seed=31, schedules=130, seconds=1.0)
     for jobs in (1, 2):

@@ -39,7 +39,7 @@ def test_crash_fires_at_named_failpoint() -> None:
         parse_kinds("crash-at-point:lunch")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_run_counts_coverage_marks(scan: Scan) -> None:
     schedule = (Fault(1000, "isolate-leader", 3000, ("leader",)),)
     knobs = {"snapshot_count": 20, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}

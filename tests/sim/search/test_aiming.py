@@ -19,6 +19,8 @@ from tercet.sim.search.placement import FaultPlacer
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 
+from tests.support.plugins.tiers import nightly
+
 PROGRAMS = Environment.SIMULATOR | Environment.PROGRAMS
 #: These leave every host running, and affect only the network and the name server.
 NETWORK_FAULTS = "partition,delay,loss,clog,tcp-split,reset,link,message,dns,-refuse,-kill"
@@ -88,9 +90,13 @@ def run_probe(plan: TestPlan, world_config: WorldConfig) -> SimulationResult:
 
 
 @pytest.mark.costly
-@tercet.simulate(exempt=["client", "db"], faults="all,terminate,disk-errors,disk-full", seeds=40)
-async def test_exempt_hosts_observe_no_fault_of_any_kind(world: tercet.SimulatedWorld) -> None:
-    await probe_among_other_hosts(world, "db")
+@pytest.mark.parametrize("seeds", [8, nightly(40)])
+def test_exempt_hosts_observe_no_fault_of_any_kind(seeds: int) -> None:
+    @tercet.simulate(exempt=["client", "db"], faults="all,terminate,disk-errors,disk-full", seeds=seeds)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await probe_among_other_hosts(world, "db")
+
+    test()
 
 
 @pytest.mark.nightly
@@ -123,6 +129,7 @@ def test_fault_that_does_not_name_a_host_affects_it_unless_it_is_exempt(fault: s
     assert run_probe(plan, config("client")).error is None
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "fault",
     ["kill@400+100:client", "isolate@400+900:client", "cut-link@400+900:web/client", "kill@400+900:web"],
@@ -182,6 +189,7 @@ def test_exclusion_removes_a_family_and_the_variants_of_a_kind() -> None:
     assert parse_kinds("crash,-power-cut") == ("kill",)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seconds", [0.1, 120])
 def test_generated_faults_reach_the_longest_fault_but_do_not_exceed_it(seconds: float) -> None:
     baseline = run_probe(TestPlan(), config())

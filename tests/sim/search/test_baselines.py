@@ -183,6 +183,7 @@ def sql(*statements: str) -> bytes:
     return response
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("psql", "cc")
 @pytest.mark.usefixtures("without_shrinking")
 def test_postgresql_commit_is_delayed_in_an_order_that_the_first_run_lacks() -> None:

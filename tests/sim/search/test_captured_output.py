@@ -12,6 +12,9 @@ from tests.support.user_pytest import run_pytest
 TESTS = """
 import logging, sys, tercet
 from hypothesis import given, settings, strategies as st
+from tercet.sim.search import earlier_runs
+
+earlier_runs._passes_in_new_interpreter = lambda *_: False  # otherwise each failure starts another pytest
 
 def check(name, number):
     print(f"<{name} out {number}>")

@@ -17,6 +17,7 @@ from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.search.summary import Summary
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.embedded import embed
 
 pytestmark = pytest.mark.costly
@@ -125,12 +126,12 @@ def runs_until_found(caller: Caller, members: int) -> int:
 @pytest.mark.parametrize(
     "caller",
     [
-        two_commands_for_one_change,
+        nightly(two_commands_for_one_change),
         command_repeated_after_restart,
-        effect_only_after_first_claim,
+        nightly(effect_only_after_first_claim),
         unknown_outcome_taken_for_failure,
-        lock_taken_for_transaction,
-        write_under_lock_without_fencing,
+        nightly(lock_taken_for_transaction),
+        nightly(write_under_lock_without_fencing),
     ],
 )
 def test_bug_in_a_caller_is_found_in_at_most_twice_as_many_runs(caller: Caller) -> None:

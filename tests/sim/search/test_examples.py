@@ -37,16 +37,19 @@ def seeds_of_examples(**options: Any) -> list[tuple[int, ...]]:
     return [tuple(of_example[1:3]) for of_example in seeds.values()]
 
 
+@pytest.mark.costly
 def test_each_example_has_its_own_seeds_which_are_the_same_in_the_next_session() -> None:
     seeds = seeds_of_examples()
     assert len({seed for of_example in seeds for seed in of_example}) == 2 * len(seeds) > 2
     assert seeds == seeds_of_examples()
 
 
+@pytest.mark.costly
 def test_chosen_seeds_apply_to_each_example() -> None:
     assert set(seeds_of_examples(seeds=[7, 9])) == {(7, 9)}
 
 
+@pytest.mark.costly
 def test_examples_that_only_draw_during_their_runs_have_their_own_seeds() -> None:
     seeds = set()
 

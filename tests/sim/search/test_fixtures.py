@@ -36,6 +36,7 @@ def inbox(open_inboxes: list[object]) -> Iterator[list[object]]:
     open_inboxes.pop()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("message", ["a", "b"])
 @three_runs
 async def test_each_run_gets_a_new_fixture_after_the_old_one_is_torn_down(
@@ -46,6 +47,7 @@ async def test_each_run_gets_a_new_fixture_after_the_old_one_is_torn_down(
     assert len(open_inboxes) == 1
 
 
+@pytest.mark.costly
 @settings(max_examples=2)
 @given(number=st.integers())
 @three_runs
@@ -56,6 +58,7 @@ async def test_each_run_of_an_example_gets_a_new_fixture(
     assert inbox == [number]
 
 
+@pytest.mark.costly
 @three_runs
 async def test_caplog_and_capsys_show_only_the_current_run(
     world: SimulatedWorld, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
@@ -82,6 +85,7 @@ def configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[P
     assert path.read_text() == "original"
 
 
+@pytest.mark.costly
 @three_runs
 async def test_hosts_see_what_a_fixture_has_prepared_and_change_their_own_copy(
     world: SimulatedWorld, configuration: Path

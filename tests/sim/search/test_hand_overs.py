@@ -11,6 +11,8 @@ import trio
 
 import tercet
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 STEPS = {"first", "instant", "in a child", "last"}
@@ -50,7 +52,7 @@ def interrupted_steps(faults: str, *, on_asyncio: bool = False) -> set[str]:
     return interrupted
 
 
-@pytest.mark.parametrize("on_asyncio", [False, True], ids=["trio", "asyncio"])
+@pytest.mark.parametrize("on_asyncio", [False, nightly(True)], ids=["trio", "asyncio"])
 def test_default_faults_send_sigterm_at_each_await(
     on_asyncio: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -58,6 +60,6 @@ def test_default_faults_send_sigterm_at_each_await(
     assert "distinct awaits of tasks: SIGTERM 5 of 5, long pause" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("faults", ["all,-terminate", "all,-crash", "kill"])
+@pytest.mark.parametrize("faults", ["all,-terminate", nightly("all,-crash"), nightly("kill")])
 def test_other_faults_send_no_sigterm(faults: str) -> None:
     assert interrupted_steps(faults) == set()

@@ -39,6 +39,7 @@ def in_handler_of_all_errors(number: int) -> None:
         signal.raise_signal(number)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("interrupt", [in_finalizer, in_callback_of_collector, in_handler_of_all_errors])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 @pytest.mark.parametrize("after_runs", [2, RUNS])

@@ -52,17 +52,20 @@ def failed() -> Project:
     return project
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [None, 0])
 def test_failure_is_repeated_without_search_and_shrinking(failed: Project, seeds: int | None) -> None:
     for _ in range(2):
         assert failed.search(seeds=seeds) == ("failed", 3)  # the baseline, the plan, and its report
 
 
+@pytest.mark.costly
 def test_plan_is_forgotten_once_it_passes(failed: Project) -> None:
     failed.is_fixed = True
     assert [failed.search(seeds=0), failed.search(seeds=0)] == [("passed", 2), ("passed", 1)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [{"faults": "pause"}, {"exempt": ["a"]}, {"longest_fault": 1}], ids=str)
 def test_plan_is_not_tried_with_other_allowed_faults(failed: Project, options: dict[str, Any]) -> None:
     assert failed.search(seeds=0, **options) == ("passed", 1)

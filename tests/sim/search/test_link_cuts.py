@@ -18,6 +18,7 @@ from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.udp_protocols import one_primary, rising_counter
 
 CONFIG = WorldConfig(members=0, clients=0, limit=60)
@@ -101,7 +102,7 @@ def test_many_clients_do_not_exceed_the_limit() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seeds", [None, 1])
+@pytest.mark.parametrize("seeds", [None, nightly(1)])
 def test_short_search_finds_a_primary_that_has_lost_only_its_monitor(seeds: int | None) -> None:
     @settings(database=None, derandomize=True, max_examples=1)
     @tercet.simulate(faults="link", longest_fault=4, seeds=seeds)

@@ -19,6 +19,7 @@ from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, create_world, run_in_world
 from tercet.sim.search.simulate import CHECK_MEMBERS_VARIABLE, register_with_hypothesis
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim import embedded
 from tests.support.user_pytest import run_pytest
 
@@ -84,8 +85,8 @@ async def use_embedded_members(world: tercet.SimulatedWorld) -> None:
     ("test", "members", "plan"),
     [
         (use_standalone_members, 3, "1,power-cut@500+400:leader"),
-        (use_standalone_members, 3, "2,pct,slow-disk@0+3000:n2=50,pause@300+2000:leader"),
-        (use_embedded_members, 0, "3,posix,power-cut@2000+400:a"),
+        nightly(use_standalone_members, 3, "2,pct,slow-disk@0+3000:n2=50,pause@300+2000:leader"),
+        nightly(use_embedded_members, 0, "3,posix,power-cut@2000+400:a"),
         (use_embedded_members, 0, "4,pct,slow-disk@0+3000:b=50,isolate@2000+2000:a"),
     ],
 )
@@ -98,7 +99,7 @@ def test_checks_do_not_change_a_run(test: SimulatedTest, members: int, plan: str
     assert unchecked.repeats(checked)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_note_of_the_checkers_does_not_make_a_run_differ() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         programs = [world.host(name).start(embedded.serve, name) for name in embedded.HOSTS]
@@ -116,6 +117,7 @@ def test_note_of_the_checkers_does_not_make_a_run_differ() -> None:
     assert run(test, 0, "1", checks_members=False).repeats(checked)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("planted_bug")
 def test_run_that_preempts_in_code_is_always_checked() -> None:
     assert run(put, 3, "1,preempt=calls", checks_members=False).error is None
@@ -123,6 +125,7 @@ def test_run_that_preempts_in_code_is_always_checked() -> None:
     assert isinstance(error, tercet.PropertyViolation)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("planted_bug")
 def test_tests_of_this_repository_check_passing_runs() -> None:
     with pytest.raises(tercet.PropertyViolation, match=BUG_IN_TERCET):
@@ -134,6 +137,7 @@ def test_search_of_a_user_does_not_check_passing_runs() -> None:
     tercet.simulate(members=3, faults="none", seeds=0)(put)()
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("as_user", "planted_bug")
 def test_failure_of_the_first_run_is_blamed_on_tercet() -> None:
     @tercet.simulate(members=3, faults="none", seeds=0)
@@ -147,6 +151,7 @@ def test_failure_of_the_first_run_is_blamed_on_tercet() -> None:
     assert "nondeterministic" not in caught.value.__notes__[-1]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("as_user", "planted_bug")
 def test_example_of_given_is_checked() -> None:
     @settings(database=None)
@@ -192,7 +197,7 @@ async def test_starts_once(world):
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("as_user")
-@pytest.mark.parametrize("setup", [None, "nothing"], ids=["one process", "fork server"])
+@pytest.mark.parametrize("setup", [None, nightly("nothing")], ids=["one process", "fork server"])
 def test_report_shows_the_violation_behind_a_shrunk_failure(tmp_path: Path, setup: str | None) -> None:
     (tmp_path / "test_a.py").write_text(USER_TEST.replace("SETUP", str(setup)))
     output = run_pytest(tmp_path, "--tercet-jobs=1")
@@ -202,7 +207,7 @@ def test_report_shows_the_violation_behind_a_shrunk_failure(tmp_path: Path, setu
     assert "state leaked" not in output, output
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.usefixtures("as_user")
 def test_replay_is_checked_even_if_the_test_passes(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(USER_TEST.replace("SETUP", "None"))

@@ -187,6 +187,7 @@ def test_short_search_crashes_at_every_line(
     assert re.search(r"left for a longer search: \d+ of 2\d\d crashes", capsys.readouterr().err)
 
 
+@pytest.mark.costly
 def test_line_is_crashed_at_before_healing_and_later_lines_are_counted_apart(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

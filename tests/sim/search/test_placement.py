@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.plugins.tiers import nightly
 from tests.tools.zoo.simulate_search import FAULTS_MAX, SYSTEMS, search
 
-pytestmark = pytest.mark.costly
+pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.parametrize(
-    "name",
-    [nightly("quorum_register_without_pauses"), nightly("ack_just_before_fsync"), "rename_just_before_fsync"],
+    "name", ["quorum_register_without_pauses", "ack_just_before_fsync", "rename_just_before_fsync"]
 )
 def test_bug_is_found_and_shrunk_and_the_correct_version_passes(name: str) -> None:
     found = search(SYSTEMS[name], 0, examples=1000)

@@ -15,6 +15,8 @@ import pytest
 
 from tercet.sim.search.progress_line import Outlook, ProgressLine, ProgressOutput
 
+from tests.support.plugins.tiers import nightly
+
 
 class Screen:
     """A file that receives the progress, and the clock that the progress line reads."""
@@ -134,8 +136,8 @@ if __name__ == "__main__":
     ("arguments", "is_terminal", "expected"),
     [
         ("-m pytest -k test_run", True, b"\x1b[?7l[searching: no run has ended"),
-        ("-m pytest -k test_set_up", False, b"\ntest_a.py::test_set_up [set-up: no run has ended"),
-        ("test_a.py", False, b"__main__.test_run [searching: no run has ended"),
+        nightly("-m pytest -k test_set_up", False, b"\ntest_a.py::test_set_up [set-up: no run has ended"),
+        nightly("test_a.py", False, b"__main__.test_run [searching: no run has ended"),
     ],
     ids=["terminal", "forked set-up", "script"],
 )
@@ -190,9 +192,9 @@ async def test_run(world):
     ("program", "line"),
     [
         ("lambda: asyncio.run(busy.through_thread())", "through_thread at busy.py:4"),
-        ("lambda: asyncio.run(busy.on_asyncio())", "on_asyncio at busy.py:6"),
-        ("busy.on_trio", "on_trio at busy.py:8"),
-        ("['python', '-c', 'import busy; busy.in_thread()']", "in_thread at busy.py:10"),
+        nightly("lambda: asyncio.run(busy.on_asyncio())", "on_asyncio at busy.py:6"),
+        nightly("busy.on_trio", "on_trio at busy.py:8"),
+        nightly("['python', '-c', 'import busy; busy.in_thread()']", "in_thread at busy.py:10"),
     ],
     ids=["worker thread", "asyncio", "trio", "command"],
 )

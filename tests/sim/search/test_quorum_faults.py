@@ -48,6 +48,7 @@ def test_datagrams_to_all_replicas_are_rounds_with_their_replies() -> None:
         assert not found.changes_files
 
 
+@pytest.mark.costly
 def test_phases_with_one_call_stack_are_different_kinds_of_round() -> None:
     rounds = find_rounds(run_test(partial(paxos.agree, mistake="forgets-promises"), CONFIG, TestPlan()))
     prepare, accept = rounds[:2]
@@ -95,7 +96,7 @@ def first_failure(system: SimulatedTest, name: str, seeds: range) -> BaseExcepti
 @pytest.mark.parametrize(
     ("name", "mistake"),
     [
-        ("partial request", "no-write-back"),
+        nightly("partial request", "no-write-back"),
         ("split", "counts-duplicates"),
         ("stale reply", "counts-duplicates"),
         ("other majority", "trusts-first-reply"),
@@ -110,9 +111,9 @@ def test_plan_exposes_its_mistake_in_a_counter(name: str, mistake: str) -> None:
 @pytest.mark.parametrize(
     ("name", "mistake"),
     [
-        ("stale minority", "takes-first-value"),
+        nightly("stale minority", "takes-first-value"),
         ("late request", "accepts-old-ballots"),
-        ("late after a restart", "forgets-promises"),
+        nightly("late after a restart", "forgets-promises"),
         ("restart", "no-sync"),
         nightly("partial request", "no-second-quorum"),
     ],
@@ -122,7 +123,7 @@ def test_plan_exposes_its_mistake_in_paxos(name: str, mistake: str) -> None:
     assert "a slot has two values" in str(error)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("system", [quorum_register_over_udp, quorum_register_with_many_writers])
 def test_partial_request_exposes_a_register_on_threads_or_with_five_replicas(system: SimulatedTest) -> None:
     error = first_failure(partial(system, fixed=False), "partial request", range(10))  # type: ignore[call-arg]

@@ -200,6 +200,7 @@ def test_sqlite_story_prefers_the_named_row_and_folds_idle_transactions() -> Non
     assert not re.search("PRAGMA|CREATE|IMMEDIATE|ROLLBACK", report)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("finish", "line"),
     [
@@ -230,6 +231,7 @@ def select(value: object) -> None:
         db.execute("SELECT 2 FROM t WHERE id = ?", (value,))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("value", "text"),
     [
@@ -248,6 +250,7 @@ def test_heading_names_a_random_id_once() -> None:
     assert "The story of table t and value 0123abcd, in" in story(run(lambda: select("0123abcd" * 4)))
 
 
+@pytest.mark.costly
 def test_failed_fsync_names_its_loss_and_whether_reads_see_it() -> None:
     reads = []
 

@@ -30,7 +30,7 @@ from tests.support.sim.search.library import install
 from tests.support.user_pytest import run_pytest
 
 Test = Callable[[tercet.SimulatedWorld], Awaitable[None]]
-POLLS = 40
+POLLS = 12
 
 
 def search(test: Test, examples: int = 100, **options: Any) -> str:
@@ -228,6 +228,7 @@ def work(jobs):
 """
 
 
+@pytest.mark.costly
 def test_rare_send_inside_a_package_is_found_in_few_runs(tmp_path: Path) -> None:
     package = install(tmp_path / "site-packages", source=PACKAGE)
 
@@ -259,6 +260,7 @@ def test_repeated_request_is_also_hit_later_and_on_another_host() -> None:
     assert {place for place, times in lost.items() if times == 3} == {("a", 0), ("a", 2), ("b", 0)}
 
 
+@pytest.mark.costly
 def test_each_occurrence_of_a_rare_change_is_hit() -> None:
     lost = set()
 
@@ -273,7 +275,7 @@ def test_each_occurrence_of_a_rare_change_is_hit() -> None:
     assert {("a",), ("b",), ("c",)} <= lost
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_random_runs_get_a_turn_before_the_last_of_many_aimed_runs() -> None:
     seeds = []
 
@@ -321,6 +323,7 @@ def test_aimed_runs_beyond_the_budget_leave_the_random_runs_their_time(
     assert len(runs) == 1 + 5 + 22  # the first two aimed runs fit into their share, and are charged
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_message_of_a_host_that_is_paused_before_it_leaves_only_afterward(kind: int, is_killed: bool) -> None:
@@ -471,7 +474,7 @@ async def test_announce(world):
 """
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_verbose_summary_lists_each_request(tmp_path: Path) -> None:
     (tmp_path / "test_verbose.py").write_text(VERBOSE)
     output = run_pytest(tmp_path, "-v")

@@ -45,6 +45,7 @@ def requests(result: SimulationResult) -> list[RequestEvent]:
     return [event for event in result.timeline_with_calls or () if isinstance(event, RequestEvent)]
 
 
+@pytest.mark.costly
 def test_requests_on_one_connection_show_their_lines_and_polling_is_folded() -> None:
     def pay() -> None:
         with closing(HTTPConnection("bank")) as connection:
@@ -77,6 +78,7 @@ def test_library_reads_only_of_changed_files_appear_among_requests() -> None:
     assert [name for name in (".netrc", "state", "own") if f"stat('{name}')" in report] == ["state", "own"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("address", "line"),
     [
@@ -118,6 +120,7 @@ def test_wrong_address_is_explained_although_the_client_hides_its_errors(
     assert ".netrc" not in report
 
 
+@pytest.mark.costly
 def test_start_of_a_command_is_not_among_its_calls(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text("import os; os.path.exists('own')")
     result = run(lambda world: world.host("shop", directory=tmp_path).run("python main.py"))
@@ -202,6 +205,7 @@ def test_request_that_is_in_flight_when_the_test_ends_has_no_warning() -> None:
     assert (event.outcome, event.warning, event.advice) == ("still waits in bank", "", "")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("data", [b"\x00binary data\n", b"HELLO world\r\n\r\n", b"*1\r\n$x\r\n"])
 def test_other_protocols_are_not_shown(data: bytes) -> None:
     def send() -> None:

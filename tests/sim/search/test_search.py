@@ -38,7 +38,7 @@ async def rename_twice_in_a_task(saved: list[int]) -> None:
     rename_twice_among_many_writes(saved)
 
 
-@pytest.mark.parametrize("program", [rename_twice_among_many_writes, rename_twice_in_a_task])
+@pytest.mark.parametrize("program", [rename_twice_among_many_writes, nightly(rename_twice_in_a_task)])
 def test_kill_between_two_renames_is_found_in_few_runs_and_named(program: Any) -> None:
     report = search(program, examples=60)
     place = r"rename_twice_among_many_writes at test_search\.py:\d+"
@@ -120,8 +120,11 @@ def test_failure_that_only_posix_allows_names_the_option_that_skips_it(
 
 
 @pytest.mark.parametrize("seeds", [None, nightly(100)])
-def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int | None) -> None:
-    def save_twice(saved: list[int], is_in_place: bool) -> None:
+@pytest.mark.parametrize("is_in_place", [True, nightly(False)])
+def test_worse_failure_is_reported_before_one_that_is_easier_to_find(
+    is_in_place: bool, seeds: int | None
+) -> None:
+    def save_twice(saved: list[int]) -> None:
         """The name is never synced, and the second version's data is not either."""
         assert not saved or Path("data").read_text() == "value"
         Path("new").write_text("value")
@@ -135,10 +138,10 @@ def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int 
             os.rename("new", "data")
         time.sleep(1)
 
-    assert "such as ext4 or XFS" in search(
-        lambda saved: save_twice(saved, False), 400, faults="power-cut", seeds=seeds
-    )
-    assert "It needs no power cut" in search(lambda saved: save_twice(saved, True), seeds=seeds)
+    if is_in_place:
+        assert "It needs no power cut" in search(save_twice, seeds=seeds)
+    else:
+        assert "such as ext4 or XFS" in search(save_twice, 400, faults="power-cut", seeds=seeds)
 
 
 def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
@@ -185,6 +188,7 @@ async def test_given(world, number):
 """
 
 
+@pytest.mark.nightly
 def test_shards_divide_budget_and_fault_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
     output = run_pytest(
@@ -199,7 +203,7 @@ def test_shards_divide_budget_and_fault_points_and_a_failure_replays_without_the
     assert "1 failed" in run_pytest(tmp_path, test, "--tercet-replay", plan)
 
 
-@pytest.mark.parametrize("name", ["test_files[False]", "test_given"])
+@pytest.mark.parametrize("name", ["test_files[False]", nightly("test_given")])
 def test_seconds_option_replaces_the_number_of_examples(name: str, tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
     output = run_pytest(tmp_path, f"test_sharded.py::{name}", "--tercet-seconds", "1", "--durations", "1")

@@ -21,6 +21,8 @@ from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.findings import findings_of, pending_waits
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.needs("psql", "redis-server", "cc")
 
 _TABLE = "CREATE TABLE accounts AS SELECT 100 AS balance"
@@ -135,7 +137,7 @@ def test_commit_whose_response_is_lost_is_marked_as_executed() -> None:
     assert commit.warning == "db executed this, but web never received the response: web lost power at 3.000"
 
 
-@pytest.mark.parametrize("setting", [0, 3000])
+@pytest.mark.parametrize("setting", [0, nightly(3000)])
 def test_wait_for_the_lock_of_a_client_without_power_names_the_setting_that_ends_it(setting: int) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         timeout = f"SET idle_in_transaction_session_timeout = {setting}"
@@ -159,7 +161,7 @@ def test_wait_for_the_lock_of_a_client_without_power_names_the_setting_that_ends
 
 
 @pytest.mark.parametrize(
-    "attempts", [["SELECT pg_advisory_lock(7)"], ["SELECT pg_try_advisory_lock(7)", 1] * 4]
+    "attempts", [["SELECT pg_advisory_lock(7)"], nightly(["SELECT pg_try_advisory_lock(7)", 1] * 4)]
 )
 def test_holder_of_an_advisory_lock_is_named(attempts: list[str | int]) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:

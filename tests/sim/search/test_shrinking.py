@@ -19,6 +19,7 @@ from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.simulate import register_with_hypothesis
 
+from tests.support.plugins.tiers import nightly
 from tests.support.user_pytest import run_pytest
 
 
@@ -34,7 +35,9 @@ def shrink_test(test: Callable[[tercet.SimulatedWorld], Awaitable[None]], text: 
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("lease_seconds", "pause_ms"), [(2.55, 2600), (29.5, 30_000), (59.5, 60_000)])
+@pytest.mark.parametrize(
+    ("lease_seconds", "pause_ms"), [nightly(2.55, 2600), (29.5, 30_000), nightly(59.5, 60_000)]
+)
 def test_long_pause_shrinks_to_the_lease_that_it_must_outlast(lease_seconds: float, pause_ms: int) -> None:
     def longest_gap() -> float:
         gaps = []
@@ -52,6 +55,7 @@ def test_long_pause_shrinks_to_the_lease_that_it_must_outlast(lease_seconds: flo
     assert runs <= 30
 
 
+@pytest.mark.costly
 def test_armed_fault_becomes_a_plain_one_at_the_time_at_which_it_has_fired() -> None:
     def write_late(path: str, starts: list[float]) -> None:
         starts.append(time.monotonic())
@@ -182,10 +186,10 @@ TIMEOUT = "signal.raise_signal(signal.SIGALRM)"
 @pytest.mark.parametrize(
     ("end", "setup", "arguments"),
     [
-        (KILL, None, "-qq"),
+        nightly(KILL, None, "-qq"),
         (CTRL_C, "nothing", ""),
-        (CTRL_C, None, "-p xdist.plugin -n 1"),
-        (TIMEOUT, None, "-p pytest_timeout --timeout 3600"),
+        nightly(CTRL_C, None, "-p xdist.plugin -n 1"),
+        nightly(TIMEOUT, None, "-p pytest_timeout --timeout 3600"),
     ],
     ids=["killed", "fork server", "xdist", "pytest-timeout"],
 )
@@ -203,7 +207,7 @@ def test_failure_survives_the_end_of_pytest_during_shrinking(
         assert output.count("was interrupted after a failure") == 1, output
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_ctrl_c_repeats_a_failure_that_shrinking_has_not_reduced(tmp_path: Path) -> None:
     source = INTERRUPTED.replace("len(failures) == 2", "failures")
     (tmp_path / "test_a.py").write_text(source.replace("END", CTRL_C).replace("SETUP", "None"))
@@ -211,6 +215,7 @@ def test_ctrl_c_repeats_a_failure_that_shrinking_has_not_reduced(tmp_path: Path)
     assert len(re.findall(r"was interrupted after a failure .*\n.* --tercet-replay", output)) == 1, output
 
 
+@pytest.mark.costly
 def test_first_failing_example_is_printed_without_the_plugin(capfd: pytest.CaptureFixture[str]) -> None:
     numbers = []
 

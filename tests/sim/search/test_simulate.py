@@ -28,17 +28,19 @@ from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.simulate import register_with_hypothesis
 from tercet.sim.search.summary import Summary
 
+from tests.support.plugins.tiers import nightly
 from tests.support.user_pytest import run_pytest
 
 
 @pytest.mark.costly
 @settings(max_examples=5)
-@tercet.simulate(members=3, clients=2)
+@tercet.simulate(clients=2)
 async def test_simulated_test_receives_fixtures(world: tercet.SimulatedWorld, pytestconfig: object) -> None:
     assert isinstance(pytestconfig, pytest.Config)
     assert len(world.clients) == 2
 
 
+@pytest.mark.costly
 @settings(max_examples=5)
 @given(pauses=st.lists(st.floats(0, 9), max_size=3))
 @tercet.simulate(clients=1, seeds=1)
@@ -51,7 +53,7 @@ async def test_simulated_test_receives_generated_data_and_fixtures(
     assert world.now >= sum(pauses) - 0.001
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_generated_data_is_shrunk_and_reported() -> None:
     @settings(database=None, derandomize=True)
     @given(pauses=st.lists(st.integers(0, 9)))
@@ -90,7 +92,7 @@ def planted(**options: object) -> str:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("options", [{}, {"seeds": 200}])
+@pytest.mark.parametrize("options", [{}, nightly({"seeds": 200})])
 def test_planted_bug_is_found_and_shrunk_to_one_fault(options: dict[str, object]) -> None:
     report = planted(faults="crash", **options)
     assert "Fails with 1 injected fault:" in report
@@ -223,7 +225,7 @@ def test_replay_command_quotes_the_test_for_the_shell(monkeypatch: pytest.Monkey
     assert shlex.split(command)[1] == "test_a.py::test_b[it's $5]"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_replay_command_works_in_a_directory_below_the_root_of_pytest(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").touch()
     directory = tmp_path / "tests"
@@ -276,6 +278,7 @@ def test_blocking_call_is_reported_with_an_alternative() -> None:
         test()
 
 
+@pytest.mark.costly
 def test_state_shared_between_runs_is_reported() -> None:
     runs: list[int] = []
 
@@ -325,6 +328,7 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         test()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fired", "unfired"),
     [
@@ -386,6 +390,7 @@ async def test_simulated_test_can_be_parametrized(world: tercet.SimulatedWorld, 
     assert world.now == pytest.approx(seconds)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [None, 8])
 def test_note_target_and_assume_work_without_given(seeds: int | None) -> None:
     @FEW
@@ -446,6 +451,7 @@ def test_report_lists_the_faults_that_the_test_injects_itself() -> None:
     ]
 
 
+@pytest.mark.costly
 def test_long_timeline_keeps_early_faults_and_the_calls_that_contradict_each_other() -> None:
     @tercet.simulate(clients=1, faults="none")
     async def test(world: tercet.SimulatedWorld) -> None:

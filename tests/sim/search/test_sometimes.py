@@ -20,6 +20,7 @@ from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.search.sometimes import NeverReached, SituationCounts
 
 
+@pytest.mark.costly
 def test_summary_counts_the_runs_that_have_reached_a_situation(capsys: pytest.CaptureFixture[str]) -> None:
     starts_by_run: list[list[float]] = []
 
@@ -57,6 +58,7 @@ def test_failure_names_the_situation_the_runs_and_a_similar_name() -> None:
     assert "Allow faults" in message
 
 
+@pytest.mark.costly
 def test_discarded_runs_and_the_set_up_do_not_count() -> None:
     async def set_up(world: tercet.SimulatedWorld) -> None:
         tercet.reached("heads")
@@ -196,7 +198,7 @@ def run_pytest(directory: Path, *arguments: str) -> str:
     return subprocess.run(command, cwd=directory, capture_output=True, text=True).stdout
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_commands_report_situations_and_any_example_of_given_suffices(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-k", "command or given")
     assert "3 failed, 2 passed" in output, output
@@ -214,7 +216,7 @@ def test_one_shard_suffices_and_the_last_one_fails_if_none_has_reached_it(tmp_pa
     assert '"one seed" was never reached in 6 runs' in output
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -17,6 +17,7 @@ from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.sent_requests import Effect
 
 from tests.support.net.client.spread_table import Jobs
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.embedded import embed
 
 pytestmark = pytest.mark.costly
@@ -66,7 +67,7 @@ def test_late_write_has_the_first_rank_on_the_leader_and_on_a_follower(baseline:
     assert hosts == set(HOSTS)
 
 
-@pytest.mark.parametrize("on_leader", [True, False])
+@pytest.mark.parametrize("on_leader", [True, nightly(False)])
 def test_late_write_without_held_arrives_after_its_successors_write(on_leader: bool) -> None:
     stale_after: list[float] = []  # the seconds for which each successor's write has lasted
 

@@ -39,6 +39,7 @@ from tercet.sim.story.commands import describe_difference
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.testbed.program_objects import tables_in, values_in
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.http_programs import post, serve
 
 LOG = logging.getLogger(__name__)
@@ -167,7 +168,7 @@ def test_story_has_the_tasks_of_spread_and_their_calls_without_bookkeeping(libra
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("library", [trio, asyncio], ids=["trio", "asyncio"])
+@pytest.mark.parametrize("library", [trio, nightly(asyncio)], ids=["trio", "asyncio"])
 def test_story_has_the_calls_of_a_retried_task_among_many_and_no_bucket(library: Any) -> None:
     async def scenario(world: tercet.SimulatedWorld) -> None:
         retried = set()
@@ -310,6 +311,7 @@ def test_first_call_of_a_task_that_returns_to_its_restarted_node_stands_out_amon
     assert calls[50] in [line.events[0] for line in story.lines]
 
 
+@pytest.mark.costly
 def test_equal_calls_of_short_threads_do_not_displace_other_lines() -> None:
     def save() -> None:
         Path("node").mkdir(exist_ok=True)
@@ -369,6 +371,7 @@ def test_holder_of_an_etcd_lock_is_named() -> None:
     )
 
 
+@pytest.mark.costly
 def test_logged_exception_comes_first_and_repeated_lines_are_folded() -> None:
     def work() -> None:
         for number in range(60):
@@ -444,6 +447,7 @@ def hold_thread_lock(lock: threading.Lock) -> None:
         time.sleep(100)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("hold", [hold_file_lock, poll_file_lock, hold_thread_lock])
 def test_holder_of_a_lock_is_named(hold: Callable[[threading.Lock], None]) -> None:
     def hold_later(lock: threading.Lock) -> None:
@@ -480,6 +484,7 @@ def test_lock_that_is_granted_after_a_wait_is_not_listed() -> None:
     assert "Locks that were not granted" not in report_of(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fault", "words"),
     [

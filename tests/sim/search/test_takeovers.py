@@ -24,13 +24,12 @@ from tercet.sim.search.request_faults import has_missed_delivery
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, run_test
 from tercet.sim.search.takeovers import Returns, has_returned
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.embedded import HOSTS, embed
 
 pytestmark = pytest.mark.costly
 
 Body = Callable[[tercet.Client, str], Awaitable[None]]
-
-both_kinds_of_node = pytest.mark.parametrize("members", [1, 0], ids=["connected", "embedded"])
 
 
 @dataclass
@@ -106,7 +105,7 @@ async def write_twice(values: list[Any], db: tercet.Client, name: str) -> None:
                 values.append((event.key, event.value))
 
 
-@both_kinds_of_node
+@pytest.mark.parametrize("members", [1, nightly(0)], ids=["connected", "embedded"])
 def test_each_write_of_a_holder_arrives_after_that_of_its_successor(members: int) -> None:
     writes: list[tuple[str, str]] = []
     test = on_three_nodes(partial(write_twice, writes), members)
@@ -145,8 +144,10 @@ async def wait_for_key(db: tercet.Client) -> None:
             await anext(events)
 
 
-@both_kinds_of_node
-@pytest.mark.parametrize("wait", [wait_for_event, wait_for_key])
+@pytest.mark.parametrize(
+    ("wait", "members"),
+    [(wait_for_event, 0), (wait_for_key, 1), nightly(wait_for_event, 1), nightly(wait_for_key, 0)],
+)
 def test_late_subscription_misses_a_change_after_the_read(
     wait: Callable[[tercet.Client], Awaitable[None]], members: int
 ) -> None:
@@ -213,7 +214,9 @@ def test_late_write_of_a_connected_holder_replaces_as_many_required_runs_as_it_a
     assert len(names) + follow_ups <= len(required_at_write(others))
 
 
-@pytest.mark.parametrize(("body", "members"), [(in_spread, 1), (in_spread, 0), (in_job, 1), (in_lock, 1)])
+@pytest.mark.parametrize(
+    ("body", "members"), [nightly(in_spread, 1), nightly(in_spread, 0), (in_job, 1), nightly(in_lock, 1)]
+)
 def test_takeovers_go_on_until_the_work_returns(body: Callable[..., Awaitable[None]], members: int) -> None:
     starts: list[str] = []
     test = on_three_nodes(partial(body, starts), members)

@@ -74,6 +74,7 @@ def run_pytest(directory: Path, *arguments: str) -> str:
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True).stdout
 
 
+@pytest.mark.nightly
 def test_test_without_a_finished_run_fails_when_its_time_is_up(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-k", "first_run", "--tercet-seconds", "1")
     assert "1 failed" in output, output
@@ -198,6 +199,7 @@ async def test_read(world):
 """
 
 
+@pytest.mark.nightly
 def test_set_up_is_repeated_after_a_time_limit_has_killed_the_fork_server(tmp_path: Path) -> None:
     (tmp_path / "test_killed.py").write_text(KILLED_SERVER)
     output = run_pytest(tmp_path, "test_killed.py")

@@ -69,6 +69,7 @@ def test_each_describer_accepts_the_arguments_of_its_method() -> None:
         inspect.signature(function).bind("log", *positional, **named)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_quorum", [True, False])
 def test_read_that_another_process_has_queued_causes_no_gap_in_the_story(has_quorum: bool) -> None:
     outcomes: list[object] = []
@@ -85,6 +86,7 @@ def test_read_that_another_process_has_queued_causes_no_gap_in_the_story(has_quo
     assert [outcome is None for outcome in outcomes] == [has_quorum]
 
 
+@pytest.mark.costly
 def test_lease_lines_have_its_deadlines_and_its_forwarded_renewal() -> None:
     truth: dict[str, Any] = {}
 
@@ -111,6 +113,7 @@ def test_lease_lines_have_its_deadlines_and_its_forwarded_renewal() -> None:
     assert ObjectId.lease(7) in forwarded.objects
 
 
+@pytest.mark.costly
 def test_member_and_client_name_a_resumed_watch_alike() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         _, follower = leader_and_follower(cluster)
@@ -131,6 +134,7 @@ def test_member_and_client_name_a_resumed_watch_alike() -> None:
     assert any("gets the revisions 2, 3, and has caught up" in text for text in texts)
 
 
+@pytest.mark.costly
 def test_token_lines_have_its_idle_time() -> None:
     tokens: list[str] = []
 
@@ -163,6 +167,7 @@ def test_token_lines_have_its_idle_time() -> None:
     assert re.search(r" 3\.00\d s after its last use here", lines[2])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("loses_keys", [False, True])
 def test_load_names_the_objects_that_differ_from_the_saved_state(
     monkeypatch: pytest.MonkeyPatch, loses_keys: bool
@@ -244,6 +249,7 @@ def test_recording_changes_no_digest(monkeypatch: pytest.MonkeyPatch, workloads:
     )
 
 
+@pytest.mark.costly
 def test_forwarded_calls_of_a_state_machine_have_their_method_and_outcome() -> None:
     plan = seeded_plan(
         seed=1, nodes=3, seconds=0.5, clients=3, pause_ms=50, workloads=("machine-register",), schedule=()

@@ -130,6 +130,7 @@ def thread_relay():
             sock.sendto(b"beat", ("sink", PORT))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "relay",
     [trio_relay, lambda: asyncio.run(asyncio_relay()), thread_relay],
@@ -202,6 +203,7 @@ async def asyncio_node(successor):
     await (await asyncio.start_server(handle, "0.0.0.0", PORT)).serve_forever()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "head", [trio_node, lambda host: asyncio.run(asyncio_node(host))], ids=["trio", "asyncio"]
 )
@@ -260,6 +262,7 @@ def test_response_of_a_timer_has_the_cause_of_its_request():
     assert response.cause == request.number
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("data", "decode", "content"),
     [
@@ -280,6 +283,7 @@ def test_content_is_one_line_of_text(data, decode, content):
     assert [message.content for message in messages_of(record(test, decode=decode))] == [content]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "targets", "remarks"),
     [
@@ -307,6 +311,7 @@ def test_datagram_has_its_fate(kind, targets, remarks):
     assert [remark[:-2] if "read at" in remark else remark for remark in shown] == remarks
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("kind", "fate"), [("kill", "refused"), ("isolate", "lost: the link is cut")])
 def test_failed_connection_attempt_is_shown(kind, fate):
     async def try_call():
@@ -327,6 +332,7 @@ def test_failed_connection_attempt_is_shown(kind, fate):
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "request_bytes", [b"GET / HTTP/1.1\r\nHost: a\r\n\r", b"\x16\x03\x01\x00\x04hell"], ids=["http", "tls"]
 )

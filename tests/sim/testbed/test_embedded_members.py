@@ -53,6 +53,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "program",
     [count, lambda: asyncio.run(count()), ["python", "-c", COMMAND]],
@@ -74,6 +75,7 @@ def test_member_of_each_kind_of_program_is_checked(program: Any, monkeypatch: py
         checked_histories(test)
 
 
+@pytest.mark.costly
 def test_world_finds_and_traces_embedded_members() -> None:
     async def test(world: SimulatedWorld) -> None:
         for name in HOSTS:
@@ -92,6 +94,7 @@ def test_world_finds_and_traces_embedded_members() -> None:
     assert sorted(map(trace.name_of, trace.nodes)) == list(HOSTS)
 
 
+@pytest.mark.costly
 def test_program_moves_copies_and_deletes_the_data_of_its_member() -> None:
     async def program() -> None:
         assert [await count(), await count()] == [1, 2]
@@ -107,6 +110,7 @@ def test_program_moves_copies_and_deletes_the_data_of_its_member() -> None:
     assert checked_histories(lambda world: world.host("c1").run(program)) == [True] * 4
 
 
+@pytest.mark.costly
 def test_three_members_in_one_process() -> None:
     counts = []
 
@@ -136,6 +140,7 @@ def test_three_members_in_one_process() -> None:
     assert checked_histories(test) == [True]
 
 
+@pytest.mark.costly
 def test_separate_clusters_with_equal_ids() -> None:
     async def test(world: SimulatedWorld) -> None:
         assert await world.run_clients(count) == [1, 1, 1]
@@ -144,6 +149,7 @@ def test_separate_clusters_with_equal_ids() -> None:
     assert checked_histories(test) == [True] * 3
 
 
+@pytest.mark.costly
 def test_embedded_cluster_alongside_a_standalone_one() -> None:
     async def test(world: SimulatedWorld) -> None:
         for name in HOSTS:
@@ -154,6 +160,7 @@ def test_embedded_cluster_alongside_a_standalone_one() -> None:
     SimulatedWorld(1, members=1).run(test)
 
 
+@pytest.mark.costly
 def test_tercet_is_not_blamed_for_a_member_that_returns_without_its_data() -> None:
     async def test(world: SimulatedWorld) -> None:
         programs = [world.host(name).start(serve, name) for name in HOSTS]
@@ -184,6 +191,7 @@ def test_first_command_waits_for_its_whole_timeout() -> None:
     SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 def test_survivor_is_recovered_with_the_command() -> None:
     async def test(world: SimulatedWorld) -> None:
         programs = [world.host(name).start(serve, name) for name in HOSTS]
@@ -269,6 +277,7 @@ def test_stopped_program_is_replaced_by_a_new_version(shutdown_seconds: int, sto
     assert starts == [1, 3, 3]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("event", "result"), [("call", 1), ("return", 2)])
 def test_crash_before_a_local_call_starts_and_after_it_commits(event: str, result: int) -> None:
     async def program() -> int:

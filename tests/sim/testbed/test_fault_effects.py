@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -56,9 +58,19 @@ def is_rejected(name: str, role: str, members: int) -> bool:
     return Trait.PROGRAM_ONLY in traits if members else name in ADMINISTRATIVE
 
 
+def kinds_with_members() -> Iterator[Any]:
+    """Yield each kind with both forms of members. CI has both only for the faults of members."""
+    for name, kind in KINDS.items():
+        usual_members = 0 if Trait.PROGRAM_ONLY in kind.traits else 3
+        for members, form in ((3, "standalone"), (0, "embedded")):
+            is_in_ci = members == usual_members or name in FOR_MEMBERS
+            yield pytest.param(
+                name, members, id=f"{name}-{form}", marks=() if is_in_ci else pytest.mark.nightly
+            )
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize("members", [3, 0], ids=["standalone", "embedded"])
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize(("name", "members"), list(kinds_with_members()))
 def test_each_kind_on_each_target_is_injected_or_rejected(name: str, members: int) -> None:
     kind = KINDS[name]
 
@@ -83,6 +95,7 @@ def test_each_kind_on_each_target_is_injected_or_rejected(name: str, members: in
         SimulatedWorld(1, members=members).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [3, 0], ids=["standalone", "embedded"])
 def test_leadership_moves_and_a_member_shuts_down(members: int) -> None:
     async def test(world: SimulatedWorld) -> None:
@@ -152,6 +165,7 @@ def test_embedded_member_with_peers_replaces_itself(kind: str, wal_dir: str | No
     SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 def test_scheduled_fault_that_needs_standalone_members_fails_the_test() -> None:
     with pytest.raises(ValueError, match="wipe has no effect on c1"):
         SimulatedWorld(1, schedule=(tercet.Fault(50, "wipe", 0, ("c1",)),)).run(start)
@@ -167,6 +181,7 @@ def test_test_is_not_blamed_for_a_host_that_the_schedule_has_stopped() -> None:
     assert "has no effect" in repr(world.timeline)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [3, 0], ids=["standalone", "embedded"])
 def test_fault_in_the_process_of_a_stopped_member_raises(members: int) -> None:
     async def test(world: SimulatedWorld) -> None:
@@ -185,6 +200,7 @@ def test_fault_in_the_process_of_a_stopped_member_raises(members: int) -> None:
     SimulatedWorld(1, members=members).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("restarts", [False, True])
 def test_fault_in_the_messages_of_a_stopped_member_needs_its_restart(restarts: bool) -> None:
     async def test(world: SimulatedWorld) -> None:
@@ -199,6 +215,7 @@ def test_fault_in_the_messages_of_a_stopped_member_needs_its_restart(restarts: b
         SimulatedWorld(1, members=3).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("refusing", ["leader", "follower"])
 def test_fault_in_the_messages_affects_a_reverse_connection(refusing: str) -> None:
     """The peers of a member that accepts no connections send on those that it has dialed."""

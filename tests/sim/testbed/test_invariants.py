@@ -61,6 +61,7 @@ def count_in_thread():
         count_with(sleep_in_thread).send(None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "program",
     [lambda: count_with(trio.sleep), lambda: asyncio.run(count_with(asyncio.sleep)), count_in_thread],
@@ -247,6 +248,7 @@ def run_bank(seed, style, *, checks=True, records=False):
     return totals, world.digest, WorldControl(world).kernel.preemptor.fired
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("style", ["threads", "locked", "asyncio"])
 def test_preempted_threads_are_not_seen_and_observing_changes_no_run(style):
     sites = set()
@@ -258,6 +260,7 @@ def test_preempted_threads_are_not_seen_and_observing_changes_no_run(style):
     assert any("after-abs" in site for site in sites)
 
 
+@pytest.mark.costly
 def test_recording_changes_no_preemption(monkeypatch):
     monkeypatch.setattr(preemption, "_PROFILE_EVENTS_MAX", inf)  # the calls of a recorder count toward it
     assert run_bank(2, "asyncio", records=True) == run_bank(2, "asyncio")
@@ -353,6 +356,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.costly
 def test_states_of_command_lines_have_the_classes_of_the_test(tmp_path, monkeypatch):
     (tmp_path / "exposed_node.py").write_text(COMMAND)
     monkeypatch.syspath_prepend(tmp_path)
@@ -384,6 +388,7 @@ def test_invariant_can_report_a_situation_and_is_counted():
     assert (world.situations, WorldControl(world).invariant_checks()) == ({"a leads"}, 1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("state", "invariant", "error", "message"),
     [

@@ -47,7 +47,7 @@ async def buy(buyer: str) -> int:
         return await db.call(Tickets.buy, buyer)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @tercet.simulate(members=3, clients=2, faults="crash,pause", machines=[Tickets], seeds=4)
 async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> None:
     async def buy_with_retry(buyer: str) -> int:
@@ -61,6 +61,7 @@ async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> No
     assert numbers == [0, 0]
 
 
+@pytest.mark.costly
 @tercet.simulate(members=3, machines=[Tickets], faults="none", seeds=1)
 async def test_result_of_a_random_command_survives_its_leader(world: SimulatedWorld) -> None:
     async with tercet.connect() as db:
@@ -71,6 +72,7 @@ async def test_result_of_a_random_command_survives_its_leader(world: SimulatedWo
         assert await db.call(Tickets.drawn) == drawn
 
 
+@pytest.mark.costly
 def test_a_runaway_command_fails_the_test_with_its_name_and_stack(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_code, "CPU_SECONDS", 0.2)
 

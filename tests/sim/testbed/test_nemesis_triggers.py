@@ -45,6 +45,7 @@ def received(faults: str) -> tuple[list[tuple[bytes, float]], list[str]]:
     return seen, [f"{event.host} {event.text}".strip() for event in world.timeline]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("faults", "expected"),
     [

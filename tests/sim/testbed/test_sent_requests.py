@@ -146,12 +146,14 @@ def test_commit_belongs_to_the_statements_of_its_transaction() -> None:
     ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("session", SESSIONS)
 def test_pipeline_in_one_send_is_one_request(session: str) -> None:
     requests, responses = SESSIONS[session][0]
     assert len(listed(lambda: [(requests, responses)]).requests) == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("text", "seconds"),
     [

@@ -29,6 +29,7 @@ async def move_deadline(seconds):
     assert scope.deadline == start + seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wait", [sleep, time_out_in_child, move_deadline])
 @pytest.mark.parametrize("start", [0, 2], ids=["waiting", "later"])
 @pytest.mark.parametrize(

@@ -251,6 +251,7 @@ def test_pct_finds_order_that_shuffling_misses() -> None:
     assert sum(unlucky(seed, pct=False) for seed in range(40)) == 0
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["isolate", "partition", "pause", "power-cut", "latency", "clock-skew"])
 def test_fault_on_nonexistent_host_is_skipped(kind: str) -> None:
     async def test(world: SimulatedWorld) -> list[bytes]:

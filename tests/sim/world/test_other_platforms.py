@@ -68,6 +68,7 @@ def test_error_of_a_state_machine_omits_the_directory_of_its_source() -> None:
     assert location == " (shop.py, line 1)"
 
 
+@pytest.mark.costly
 def test_failed_connections_have_the_same_messages_and_digest() -> None:
     here, elsewhere = (
         subprocess.check_output([sys.executable, "-c", prelude + FAIL_CONNECTIONS], text=True)

@@ -46,6 +46,7 @@ def output_after(directory: Path, fault: str, amount: int = 0) -> list[str]:
     return SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 def test_parent_sees_the_kill_of_its_child_whose_own_child_becomes_an_orphan(tmp_path: Path) -> None:
     lines = output_after(tmp_path, "kill-process", 2)
     assert lines == ["status -9", "2 has the parent 1", "0 has the parent 1"]
@@ -153,6 +154,7 @@ def test_thread_raises_an_asynchronous_exception_when_its_wait_ends(tmp_path: Pa
     assert run_side_by_side(tmp_path, "python app.py") == ["0\n1\n4"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["kill", "terminate", "pause"])
 @pytest.mark.parametrize("has_main_thread", [False, True])
 @pytest.mark.parametrize("seed", range(2))

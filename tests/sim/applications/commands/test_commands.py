@@ -210,6 +210,7 @@ def test_shared_package_is_the_one_of_the_test(tmp_path: Path) -> None:
     assert outputs == [str(id(pytest.importorskip("click").Command))] * 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("imported", ["front", "texts.core, front"])
 @pytest.mark.parametrize(
     "statement",
@@ -273,6 +274,7 @@ def test_restart_imports_the_modules_again(tmp_path: Path) -> None:
 # -- imports are program code -----------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_top_level_of_a_module_is_seeded_and_keeps_its_exit_handler(tmp_path: Path) -> None:
     source = """
         import atexit, uuid
@@ -289,6 +291,7 @@ def test_top_level_of_a_module_is_seeded_and_keeps_its_exit_handler(tmp_path: Pa
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_threads_wait_for_an_import_in_progress_unless_it_is_circular(tmp_path: Path, seed: int) -> None:
     source = """
@@ -351,6 +354,7 @@ def starts_of_failing_service(directory: Path, statement: str, *, has_fault: boo
     return SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("statement", ["raise ConnectionError", "raise SystemExit(3)"])
 def test_failing_command_restarts_only_after_a_fault(tmp_path: Path, statement: str) -> None:
     assert starts_of_failing_service(tmp_path, statement, has_fault=True) == [0, 1, 3, 7]

@@ -43,6 +43,7 @@ def request(seconds: int, delay: float = 0) -> str:
         connection.close()
 
 
+@pytest.mark.costly
 def test_master_replaces_and_stops_its_workers(tmp_path: Path) -> None:
     write(tmp_path, app=APPLICATION, settings=CONFIGURATION)
 

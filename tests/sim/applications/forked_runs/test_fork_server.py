@@ -26,6 +26,9 @@ PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
 
 TESTS = """
 import ctypes, tercet
+from tercet.sim.search import earlier_runs
+
+earlier_runs._passes_in_new_interpreter = lambda *_: False  # otherwise each failure starts another pytest
 runs = []
 
 async def nothing(world):
@@ -85,7 +88,9 @@ def processes_in(directory: Path) -> list[int]:
 @pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, nightly(signal.SIGTERM), signal.SIGKILL], ids=lambda number: number.name
+    "number",
+    [nightly(signal.SIGINT), nightly(signal.SIGTERM), signal.SIGKILL],
+    ids=lambda number: number.name,
 )
 def test_no_process_or_directory_outlives_pytest(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "test_app.py").write_text(ENDLESS)
@@ -220,7 +225,7 @@ def test_runs_once():
 """
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("arguments", ["--suite=tests", "--suite tests tests examples"])
 def test_the_server_has_the_options_of_another_directory(tmp_path: Path, arguments: str) -> None:
     (tmp_path / "tests").mkdir()

@@ -16,9 +16,15 @@ from tests.support.plugins.tiers import nightly
 pytestmark = pytest.mark.costly
 
 CONFTEST = '''
+import os
+
 import pytest
+from tercet.sim.search import earlier_runs
 
 import soft_assertions
+
+if os.environ["MODE"] != "forked":  # the nightly mode also replays each failure in another pytest
+    earlier_runs._passes_in_new_interpreter = lambda *_: False
 
 
 @pytest.hookimpl(wrapper=True)

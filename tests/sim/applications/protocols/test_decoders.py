@@ -144,6 +144,7 @@ def test_http_pipeline_with_chunks_continue_head_and_a_body_until_the_end() -> N
     assert decode(Protocol.HTTP, requests, responses[:76])[0].outcome == "200 OK o (incomplete)"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("session", SESSIONS)
 def test_streams_can_end_anywhere_and_other_bytes_end_the_decoding(session: str) -> None:
     generator = random.Random(0)

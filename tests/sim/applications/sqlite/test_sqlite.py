@@ -181,6 +181,7 @@ def test_two_threads_lose_no_update(journal: str, shares_connection: bool) -> No
     assert [run(program, seed)[0] for seed in range(3)] == [[20]] * 3
 
 
+@pytest.mark.costly
 @both_journals
 def test_busy_timeout_passes_in_virtual_time(journal: str) -> None:
     def program() -> list[tuple[str, int]]:
@@ -385,7 +386,7 @@ def fingerprint(seed: int) -> str:
     return f"{run(program, seed)} {crash_twice('WAL', 'OFF', seed)[1].digest}"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_run_repeats_in_a_new_process() -> None:
     first = fingerprint(1)
     with closing(sqlite3.connect(":memory:")) as outside:
@@ -447,6 +448,7 @@ def hidden_symbols(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_vfs, "load_library", lambda: None)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("hidden_symbols")
 def test_trusted_sqlite_loses_no_commit() -> None:
     assert {crash_twice("DELETE", "OFF", seed)[0] for seed in range(5)} == {"intact"}
