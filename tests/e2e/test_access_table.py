@@ -14,8 +14,16 @@ from tests.support.net.server.auth.callers import Certificates
 from tests.support.net.server.auth.server import Server, member_flags
 from tests.support.net.server.auth.table import TABLE
 
-_NEEDS_ETCD = pytest.mark.needs("etcd37")
-_CASES = [pytest.param("etcd37", name, marks=_NEEDS_ETCD) for name in TABLE if TABLE[name].api == "etcd"]
+#: etcd only confirms the table, so CI asks it about one section. tests/net runs all of them on Tercet.
+_CASES = [
+    pytest.param(
+        "etcd37",
+        name,
+        marks=[pytest.mark.needs("etcd37"), *([] if name == "ranges" else [pytest.mark.nightly])],
+    )
+    for name in TABLE
+    if TABLE[name].api == "etcd"
+]
 
 
 @pytest.mark.costly

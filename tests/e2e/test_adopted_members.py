@@ -131,6 +131,7 @@ def restored(tmp_path: Path, release: Release) -> Iterator[Cluster]:
     new.kill_all()
 
 
+@pytest.mark.nightly
 @each_release
 def test_members_after_a_restore_a_promotion_a_removal_and_a_purge(restored: Cluster) -> None:
     first, second = restored.members

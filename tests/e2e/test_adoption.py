@@ -58,7 +58,7 @@ def test_separate_wal_dir_is_adopted_in_place(tmp_path: Path) -> None:
     assert list((tmp_path / "log").glob("*.wal")) and list(tmp_path.glob("*/member/wal.etcd/*.wal"))
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("number", [nightly(signal.SIGTERM), signal.SIGKILL])
 @pytest.mark.parametrize("size", [1, nightly(3)])
 def test_adoption_preserves_every_write_acknowledged_by_etcd(
     tmp_path: Path, size: int, number: signal.Signals
@@ -251,7 +251,7 @@ def test_wal_with_unsupported_pending_entries_is_rejected_untouched(tmp_path: Pa
 
 @pytest.mark.parametrize(
     ("backup", "program", "snapshot_count"),
-    [("etcdctl", "tercet", 1000), ("etcdctl", "tercet", 2), ("tercetctl", "etcd", 1000)],
+    [nightly("etcdctl", "tercet", 1000), ("etcdctl", "tercet", 2), ("tercetctl", "etcd", 1000)],
 )
 def test_v2_backup_from_either_tool_starts_a_new_cluster(
     tmp_path: Path, backup: str, program: str, snapshot_count: int

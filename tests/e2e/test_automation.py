@@ -84,6 +84,7 @@ def has_data(member: Member) -> bool:
     return (member.data_dir / "member/snap/db").is_file()
 
 
+@pytest.mark.nightly
 def test_k0smotron_replaces_a_member_only_if_its_volume_is_lost(server: str, tmp_path: Path) -> None:
     deployment = Deployment(server, tmp_path, 3)
     pod = deployment.cluster.members[-1]
@@ -107,6 +108,7 @@ def test_k0smotron_replaces_a_member_only_if_its_volume_is_lost(server: str, tmp
         assert start_pod() == replacement_id
 
 
+@pytest.mark.nightly
 def test_podman_etcd_fails_over_twice_to_the_same_node(
     server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

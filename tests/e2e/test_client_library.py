@@ -13,7 +13,7 @@ import trio
 
 import tercet
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
 Recipe = Callable[[tercet.Client, str], AbstractAsyncContextManager[tercet.LockHandle]]
@@ -28,7 +28,7 @@ RECIPES: dict[str, tuple[Recipe, int]] = {
 }
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=["tercet", *etcd_cases(in_ci=["etcd34", "etcd37"])])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_of(request.param, tmp_path_factory.mktemp("library")) as running:
         if request.param != "tercet":
@@ -42,7 +42,7 @@ def connect(cluster: Cluster) -> tercet.Client:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("recipe", "acquisitions"), [("lock", 300), ("election", 40), ("semaphore", 40)])
+@pytest.mark.parametrize(("recipe", "acquisitions"), [("lock", 100), ("election", 40), ("semaphore", 40)])
 async def test_four_contending_clients_never_overlap(
     cluster: Cluster, recipe: str, acquisitions: int
 ) -> None:

@@ -14,7 +14,7 @@ import tercet
 from tercet.jepsen_like.real.port_reservation import HOST
 from tercet.net.real.launch import member_flags
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, free_ports, wait_until
 from tests.support.paths import ROOT
 from tests.support.plugins.software import missing_program
@@ -56,7 +56,7 @@ def start_proxy(stack: ExitStack, cluster: Cluster) -> Member:
 
 
 @pytest.mark.needs("etcdctl")
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", ["tercet", *etcd_cases(in_ci=[])])
 def test_client_with_auth_uses_its_voter_learner_and_proxy_but_no_other_cluster(
     server: str, tmp_path: Path
 ) -> None:

@@ -85,6 +85,7 @@ def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) ->
         assert 2 <= cluster.members[0].log.count('"msg":"too many client') < 20
 
 
+@pytest.mark.costly
 def test_member_raises_its_soft_file_limit(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     member = cluster.members[0]

@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.e2e.console_page import TEXT, click, log_in, put, put_v2
 from tests.support.e2e.processes import TERCET, Cluster, wait_until
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
@@ -75,8 +76,9 @@ def test_page_is_small_and_makes_no_external_requests(cluster: Cluster, page: Br
     page.wait("document.querySelectorAll('[data-role=leader]').length === 1")
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [390, 1440])
+@pytest.mark.parametrize(
+    ("width", "scheme"), [(390, "light"), nightly(390, "dark"), nightly(1440, "light"), (1440, "dark")]
+)
 def test_layout_does_not_overflow_in_either_color_scheme(page: Browser, width: int, scheme: str) -> None:
     page.emulate(width, 844, scheme)
     for view in ("members", "keys", "leases", "services", "machines", "top", "raft"):

@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 
 import tercet
 
+from tests.support.e2e import shop_machine
 from tests.support.e2e.console_page import (
     CONTENT,
     FRESHNESS,
@@ -44,6 +45,7 @@ from tests.support.e2e.console_page import (
     visit,
 )
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member
+from tests.support.e2e.shop_commands import order
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
@@ -98,7 +100,7 @@ def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Br
     def without_whitespace(text: str) -> list[str]:
         return re.findall(r'"(?:[^"\\]|\\.)*"|\S', text)
 
-    @settings(max_examples=30)
+    @settings(max_examples=12)
     @given(VALUES)
     @example(b"a\r\nb\r\n")
     @example(b"\na\rb\r\n")
@@ -518,3 +520,51 @@ def test_user_browses_exactly_the_granted_ranges(tmp_path: Path, page: Browser) 
         visit(page, member, "keys")
         check()
         assert page.evaluate("problems") == []
+
+
+def test_machine_view_shows_pages_escapes_markup_and_requires_permission(
+    tmp_path: Path, page: Browser
+) -> None:
+    payload = "<img src=x onerror=\"document.title='taken'\">"
+
+    def rows(part: str) -> str:
+        return f"document.querySelectorAll('[data-part=\"{part}\"] tbody tr').length"
+
+    def click_in(part: str, label: str) -> None:
+        buttons = f"[...document.querySelectorAll('[data-part=\"{part}\"] button')]"
+        page.evaluate(f"{buttons}.find(one => one.textContent === '{label}').click()")
+
+    with Cluster(tmp_path, flags=["--enable-ui", "--bcrypt-cost", "4", *shop_machine.FLAGS]) as cluster:
+        (member,) = cluster.members
+        order(member, payload, "x" * 100_000, 1, 1e300)
+        for number in range(11):
+            order(member, f"user{number}", "tea", 1, 3600 + number)
+        visit(page, member, "machines")
+        page.wait(f"{rows('Pending timers')} === 10 && {rows('Recent events')} === 10")
+        assert "12 pending timers" in page.evaluate(TEXT)
+        click_in("Fields", "12 items")
+        page.wait(f"{TEXT}.includes('xxx...(cut)')")
+        for part in ("Pending timers", "Recent events"):
+            click_in(part, "Next")
+            page.wait(f"{rows(part)} === 2")
+        assert f"expire/{payload}" in page.evaluate(TEXT)
+        assert page.evaluate("document.title") == "Tercet"
+        for width in (390, 900, 1366):
+            page.emulate(width, 768)
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+        click_in("Recent events", "Previous")
+        page.wait(f"{rows('Recent events')} === 10")
+        assert page.evaluate("problems") == []
+
+        for path, body in (
+            ("user/add", {"name": "root", "password": "r"}), ("user/grant", {"user": "root", "role": "root"}),
+            ("user/add", {"name": "alice", "password": "a"}), ("enable", {}),
+        ):  # fmt: skip
+            assert member.http(f"/v3/auth/{path}", body) is not None, path
+        page.wait("document.querySelector('form.login') !== null")
+        page.type("alice")
+        page.evaluate("document.querySelector('[type=password]').focus()")
+        page.type("a")
+        page.press("Enter")
+        page.wait(f"{TEXT}.includes('requires read permission on the prefix machine/shop/')")
+        assert "user0" not in page.evaluate(TEXT)

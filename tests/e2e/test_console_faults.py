@@ -31,7 +31,7 @@ from tests.support.e2e.console_page import (
     visit,
 )
 from tests.support.e2e.damage import cluster_with_peers, damage
-from tests.support.e2e.processes import Cluster, Member, wait_until
+from tests.support.e2e.processes import HOST, Cluster, Member, free_ports, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.browser import Browser
@@ -50,6 +50,8 @@ VIEWS = {
     "machines": ("machines", None),
     "top": ("top", "1 of 3 members"),
 }
+#: Records the size of each file that the page offers, instead of saving it.
+RECORD_DOWNLOADS = "globalThis.sizes = []; URL.createObjectURL = blob => `#${sizes.push(blob.size)}`; 0"
 _numbers = count(100)
 
 
@@ -114,7 +116,7 @@ def change_data(member: Member, view: str) -> str:
     return marker
 
 
-@pytest.mark.parametrize("view", nightly_except(VIEWS, ["members", "keys", "raft"]))
+@pytest.mark.parametrize("view", nightly_except(VIEWS, ["members"]))
 def test_view_agrees_with_the_api_or_is_marked_and_recovers(
     cluster: Cluster, page: Browser, view: str
 ) -> None:
@@ -207,6 +209,21 @@ def test_deletion_without_a_response_has_an_unknown_outcome(cluster: Cluster, pa
     with killed(serving):
         page.press("Enter")
         expect_text(page, "Deleting the key: outcome unknown", OUTCOME)
+
+
+def test_no_snapshot_is_offered_without_a_quorum(page: Browser, tmp_path: Path) -> None:
+    with Cluster(tmp_path, flags=["--enable-ui"]) as cluster:
+        [member] = cluster.members
+        visit(page, member, "members")
+        page.evaluate(RECORD_DOWNLOADS)
+        click(page, "Take a snapshot")
+        expect(page, "sizes.length === 1")
+        assert page.evaluate("sizes[0] % 4096") == 32  # whole pages and the hash
+        expect(page, "!document.querySelector('[aria-disabled=true]')")  # a pending action ignores clicks
+        call(member, "cluster/member/add", peerURLs=[f"http://{HOST}:{free_ports(1)[0]}"])  # it never starts
+        click(page, "Take a snapshot")
+        expect_text(page, "snapshot save --allow-stale", "document.body.innerText")
+        assert page.evaluate("sizes.length") == 1
 
 
 def test_no_indefinite_error_of_a_member_counts_as_a_failure(cluster: Cluster, page: Browser) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, wait_until
+from tests.support.plugins.tiers import nightly
 
 CLIENTS = 16
 
@@ -74,9 +75,8 @@ def linearizable_revision(member: Member) -> int:
     return int(found["header"]["revision"])
 
 
-@pytest.mark.parametrize(
-    "victim_leads", [True, pytest.param(False, marks=pytest.mark.costly)], ids=["leader", "follower"]
-)
+@pytest.mark.costly
+@pytest.mark.parametrize("victim_leads", [True, nightly(False)], ids=["leader", "follower"])
 def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, victim_leads: bool) -> None:
     with Cluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
@@ -110,7 +110,7 @@ def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, v
             assert all(held[key] == encode(key) for key in acknowledged)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         for number in range(50):

@@ -105,6 +105,7 @@ def test_member_flushes_its_audit_log_and_stops_although_the_collector_is_down(t
     assert "hunter2" not in member.log
 
 
+@pytest.mark.costly
 def test_tracing_without_the_sdk_names_the_extra(tmp_path: Path) -> None:
     program = "import sys; sys.modules['opentelemetry'] = None; from tercet.__main__ import main; main()"
     command = [sys.executable, "-c", program, "--enable-distributed-tracing"]

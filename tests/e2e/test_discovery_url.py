@@ -28,6 +28,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield f"http://{made.members[0].endpoint}/v2/keys/discovery"
 
 
+@pytest.mark.costly
 def test_members_bootstrap_through_v3_discovery(service: str, tmp_path: Path) -> None:
     endpoint = service.removesuffix("/v2/keys/discovery")
     size = {"key": _base64("/_etcd/registry/tok/_config/size"), "value": _base64("2")}
@@ -54,7 +55,7 @@ def discovery_cluster(directory: Path, size: int, url: str) -> Cluster:
     return cluster
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service: str, tmp_path: Path) -> None:
     put(f"{service}/three/_config/size", str(SIZE))
     cluster = discovery_cluster(tmp_path, SIZE + 2, f"{service}/three")

@@ -60,6 +60,7 @@ def start_dnsmasq(programs: Programs, config: str, port: int) -> None:
     )  # fmt: skip
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("named", "unbound", "dnsmasq")
 @pytest.mark.parametrize("resolver", ["BIND", "unbound", "dnsmasq"])
 def test_resolver_with_the_documented_configuration_finds_every_instance(

@@ -31,7 +31,7 @@ def restart_as(member: Member, version: str) -> None:
     member.start()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path) -> None:
     flags = ("--downgrade-check-time", "200ms", "--reported-version", "3.7.5")
     with Cluster(tmp_path, 3, flags=flags) as cluster:

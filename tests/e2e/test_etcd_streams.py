@@ -25,6 +25,7 @@ from tercet.net.config.member_config import SharedLimits
 from tercet.net.server.services import renewals, snapshots, watch, watcher
 
 from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.plugins.tiers import nightly
 
 pytestmark = [pytest.mark.costly, pytest.mark.needs("etcd37")]
 
@@ -263,7 +264,8 @@ WATCH_BYTES = (watcher.CHUNK_BYTES, watcher._MAX_PENDING_BYTES, REQUEST_BYTES_MA
 #: The number of keys and the size of their values.
 LARGE_REVISIONS = [
     *((count, 1) for count in around(PAGE_KEYS, SharedLimits().watcher_events)),
-    *((count, 128 << 10) for size in WATCH_BYTES for count in around(size >> 17)),
+    *((count, 128 << 10) for size in WATCH_BYTES for count in (size >> 17, (size >> 17) + 1)),
+    *(nightly((size >> 17) - 1, 128 << 10) for size in WATCH_BYTES),
 ]
 
 

@@ -178,7 +178,7 @@ def test_lock_provides_mutual_exclusion(cluster: Cluster) -> None:
     assert cluster.etcdctl("get", "counted", "--print-value-only") == "4\n"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_watch_survives_the_crash_of_its_member(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", 3) as cluster:
         watcher = Watcher(cluster, tmp_path, "crash/", "--prefix", "--rev=1")

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, free_ports, set_failpoint, wait_until
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.needs("etcdctl")
 
+NAMES = ("raftBeforeSave", "raftAfterSave", "beforeCommit", "afterCommit", "compactBeforeSetFinishedCompact")
+
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    "name",
-    ["raftBeforeSave", "raftAfterSave", "beforeCommit", "afterCommit", "compactBeforeSetFinishedCompact"],
-)
+@pytest.mark.parametrize("name", nightly_except(NAMES, ["beforeCommit", "compactBeforeSetFinishedCompact"]))
 def test_crash_at_a_failpoint_loses_no_acknowledged_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -38,16 +38,16 @@ def test_crash_at_a_failpoint_loses_no_acknowledged_write(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", ["raftAfterSaveSnap", "raftAfterWALRelease"])
-def test_failpoint_of_a_received_snapshot_ignores_the_truncation_of_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+def test_failpoints_of_a_received_snapshot_ignore_the_truncation_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_ports(1)[0]
     monkeypatch.setitem(os.environ, "GOFAIL_HTTP", f"{HOST}:{port}")
     put = {"key": "aw==", "value": base64.b64encode(bytes(1 << 20)).decode()}
     with Cluster(tmp_path, flags=["--snapshot-count=2", "--snapshot-catchup-entries=2"]) as cluster:
         member = cluster.members[0]
-        set_failpoint(port, name)
+        for name in ("raftAfterSaveSnap", "raftAfterWALRelease"):
+            set_failpoint(port, name)
 
         def has_released_a_segment() -> bool:
             assert member.http("/v3/kv/put", put), member.log

@@ -28,6 +28,7 @@ from tercet.net.real.launch import spawn
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, free_ports, wait_until
 from tests.support.paths import ROOT, SUPPORT
+from tests.support.plugins.tiers import nightly
 
 RESTARTS = int(os.environ.get("TERCET_FASTAPI_RESTARTS", "4"))
 REQUESTS_PER_RESTART = 56
@@ -136,7 +137,7 @@ def fetch(port: int, path: str, method: str = "GET") -> str:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("has_spread", [True, False])
+@pytest.mark.parametrize("has_spread", [True, nightly(False)])
 def test_workers_export_metrics_and_are_replaced_with_their_cluster(tmp_path: Path, has_spread: bool) -> None:
     application = documented_application()
     if not has_spread:  # then no block ends, and only calls raise ClusterMismatch
@@ -178,7 +179,7 @@ def test_workers_export_metrics_and_are_replaced_with_their_cluster(tmp_path: Pa
             server.wait(TIMEOUT)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_disconnects_and_restarts_leave_no_lock_and_no_second_leader(tmp_path: Path) -> None:
     (tmp_path / "service.py").write_text(documented_application())
     (tmp_path / "events").touch()

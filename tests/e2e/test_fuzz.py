@@ -60,6 +60,7 @@ def test_cluster_survives_fuzzing_of_client_and_peer_ports() -> None:
     assert wanted <= report["kinds"].keys()
 
 
+@pytest.mark.nightly
 def test_fuzzer_can_target_running_members(tmp_path: Path) -> None:
     with Cluster(tmp_path / "members", 1) as cluster:
         member = cluster.members[0]
@@ -76,6 +77,7 @@ def test_fuzzer_can_target_running_members(tmp_path: Path) -> None:
         assert member.healthy()
 
 
+@pytest.mark.nightly
 def test_fuzzer_exits_with_2_when_the_member_is_unreachable(tmp_path: Path) -> None:
     with Cluster(tmp_path / "members", 1) as cluster:
         member: Member = cluster.members[0]
@@ -127,6 +129,7 @@ def test_response_is_well_formed_only_in_the_protocol_of_the_request(
     assert is_well_formed(port, sent, received) is wanted
 
 
+@pytest.mark.nightly
 def test_fuzzing_with_auth_enabled_leaks_and_modifies_nothing() -> None:
     done = fuzz("--auth", "--streams", "1200", "--seed", "10", "--json")
     report = json.loads(done.stdout)
@@ -137,6 +140,7 @@ def test_fuzzing_with_auth_enabled_leaks_and_modifies_nothing() -> None:
     assert fuzz("--auth", "--client-endpoint", "127.0.0.1:1").returncode == 2
 
 
+@pytest.mark.nightly
 def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,7 +62,7 @@ def etcdctl(address: str, *args: str, stdin: str = "") -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster, proxy(cluster) as address:
         watch = subprocess.Popen(
@@ -118,7 +118,7 @@ def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> 
             assert page.read() == b'{"health":"true"}'
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: Path) -> None:
     """One of the two proxies is etcd's."""
     args = ("--resolver-prefix", "proxies", "--resolver-ttl", "1")
@@ -151,7 +151,7 @@ def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
         assert "authentication failed" in etcdctl(address, "put", "k", "v", "--user=root:wrong")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(("words", "output"), [
     (("--resolver-prefix", "x"), "invalid resolver-ttl 0"),
     (("--resolver-ttl", "4"), 'invalid resolver-prefix ""'),

@@ -18,6 +18,7 @@ import tercet
 
 from tests.support.e2e.machine_commands import ctl
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.plugins.tiers import nightly
 
 _SOURCE = """import ctypes, os, tercet
 class Harmful(tercet.StateMachine):
@@ -62,7 +63,8 @@ def supervised(cluster: Cluster) -> Iterator[list[int]]:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("how", "status", "members"), [
-    ("exit", 3, 3),
+    ("exit", 3, 1),
+    nightly("exit", 3, 3),
     pytest.param("block", 14, 1, marks=pytest.mark.skipif(sys.platform != "linux", reason="POSIX timers")),
 ])  # fmt: skip
 def test_harmful_call_and_timer_each_stop_a_member_at_most_twice(
@@ -131,7 +133,7 @@ trio.run(runner.run, job(), 60, lambda: None)
 @pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POSIX timers")
 @pytest.mark.parametrize(
-    ("kind", "event"), [("standalone", "pause"), ("embedded", "pause"), ("embedded", "block")]
+    ("kind", "event"), [("standalone", "pause"), nightly("embedded", "pause"), ("embedded", "block")]
 )
 def test_watchdog_ignores_a_pause_and_only_prints_in_an_embedded_member(kind: str, event: str) -> None:
     command = [sys.executable, "-c", _WATCHED, kind, event]

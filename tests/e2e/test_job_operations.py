@@ -35,13 +35,33 @@ from tests.support.reports.browser import Browser
 pytestmark = pytest.mark.costly
 GUIDE = Path(__file__).parents[2] / "docs" / "inspect.md"
 ALERTS = Path(__file__).parents[2] / "packaging" / "monitoring" / "alerts.yml"
+#: ``ctl`` uses the last member, and the gateway calls use the first, so one of them reaches a follower.
+two_members = pytest.mark.parametrize("size", [2])
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, 2, flags=["--enable-ui", "--bcrypt-cost", "4", *MAIL_FLAGS]) as running:
+def size() -> int:
+    return 1
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, size: int) -> Iterator[Cluster]:
+    with Cluster(tmp_path, size, flags=["--enable-ui", "--bcrypt-cost", "4", *MAIL_FLAGS]) as running:
         add_job_in_each_state(running.members[0])
         yield running
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with Browser(tmp_path_factory.mktemp("browser") / "profile") as running:
+        yield running
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Browser]:
+    browser.emulate(1440, 900)
+    yield browser
+    browser.open("about:blank")
 
 
 def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> None:
@@ -68,6 +88,7 @@ def test_tercetctl_follows_the_guide_and_explains_errors(cluster: Cluster) -> No
     assert [attempt["key"] for attempt in table["oldest_cancelled"]] == [1, 2]
 
 
+@two_members
 def test_bulk_actions_change_only_the_selected_jobs(cluster: Cluster) -> None:
     member = cluster.members[0]
     assert ctl(cluster, "machine pause-jobs mail outbox") == "OK\n"
@@ -127,9 +148,10 @@ def test_interrupted_bulk_action_reports_its_progress_and_can_be_repeated(
 
     monkeypatch.setattr(machine_jobs, "_run_step", run_step_until_interrupted)
     line = "machine delete-job mail outbox --group ann"
-    arguments = [*CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[1].endpoint, *line.split()]
+    arguments = [*CTL_TIMEOUT_FLAGS, "--endpoints", cluster.endpoints, *line.split()]
     assert run_program(ETCDCTL, arguments, {}) == INTERRUPTED
     assert "interrupted\nDeleted: at least 250 of 300 jobs. Run the command again" in capfd.readouterr().err
+    monkeypatch.undo()
     assert ctl(cluster, line) == "Deleted: 50 of 50 jobs\n"
 
 
@@ -144,6 +166,7 @@ def test_each_step_in_the_job_alerts_works_and_keeps_the_jobs(cluster: Cluster) 
     assert [job["state"] for job in jobs] == ["ready", "ready", "ready", "scheduled"]
 
 
+@two_members
 def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluster) -> None:
     member = cluster.members[-1]
     for name in ("root", "ann", "bob", "cat"):
@@ -170,90 +193,89 @@ def test_permission_to_retry_allows_neither_listing_nor_deleting(cluster: Cluste
 
 
 @pytest.mark.needs("chromium")
-def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, tmp_path: Path) -> None:
+@two_members
+def test_console_repairs_jobs_and_marks_them_during_an_outage(cluster: Cluster, page: Browser) -> None:
     member = cluster.members[0]
     large_key = 2**63 - 1  # JavaScript would round it
     for key in (*range(10, 19), large_key):
         call_mail(member, "send", key, "News")
         call_mail(member, "bounce", key, "<b>unknown</b> address")
-    with Browser(tmp_path / "profile") as page:
-        visit(page, member, "machines")
-        expect_text(page, 'No worker can take the ready jobs with the label "fax"')
-        click(page, "11 failed")
-        expect_text(page, "<b>unknown</b> address")
-        assert "Retry" not in page.evaluate(TEXT)
-        allow_changes(page)
-        for width in (390, 1440):
-            page.emulate(width, 900)
-            assert page.evaluate("document.documentElement.scrollWidth") <= width
-        click(page, "Next")
-        expect_text(page, str(large_key))
-        click(page, "Retry")
-        expect_text(page, "10 failed")
+    visit(page, member, "machines")
+    expect_text(page, 'No worker can take the ready jobs with the label "fax"')
+    click(page, "11 failed")
+    expect_text(page, "<b>unknown</b> address")
+    assert "Retry" not in page.evaluate(TEXT)
+    allow_changes(page)
+    for width in (390, 1440):
+        page.emulate(width, 900)
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+    click(page, "Next")
+    expect_text(page, str(large_key))
+    click(page, "Retry")
+    expect_text(page, "10 failed")
 
-        click(page, "1 scheduled")
-        expect_text(page, "due in")
-        click(page, "Delete")
-        page.type("4")
-        click(page, "Delete")
-        expect_text(page, "0 scheduled")
-        assert page.evaluate("problems") == []
+    click(page, "1 scheduled")
+    expect_text(page, "due in")
+    click(page, "Delete")
+    page.type("4")
+    click(page, "Delete")
+    expect_text(page, "0 scheduled")
+    assert page.evaluate("problems") == []
 
-        click(page, "1 running")
-        expect_text(page, "1 attempt · node n1")
-        cluster.members[1].stop()
-        expect(page, f"{FRESHNESS} === 'stale'")
-        assert "Your invoice" in page.evaluate(TEXT)
-        cluster.members[1].start()
-        expect(page, f"{FRESHNESS} === 'current'")
+    click(page, "1 running")
+    expect_text(page, "1 attempt · node n1")
+    cluster.members[1].stop()
+    expect(page, f"{FRESHNESS} === 'stale'")
+    assert "Your invoice" in page.evaluate(TEXT)
+    cluster.members[1].start()
+    expect(page, f"{FRESHNESS} === 'current'")
 
-        call_mail(member, "outbox.delete", 2)
-        expect_text(page, "The cancelled task of the job 2 still has a slot on n1")
+    call_mail(member, "outbox.delete", 2)
+    expect_text(page, "The cancelled task of the job 2 still has a slot on n1")
 
 
 @pytest.mark.needs("chromium")
-def test_console_finds_and_explains_a_job(cluster: Cluster, tmp_path: Path) -> None:
+def test_console_finds_and_explains_a_job(cluster: Cluster, page: Browser) -> None:
     member = cluster.members[0]
     call_mail(member, "outbox.join", int(call(member, "lease/grant", TTL=3600)["ID"]), "spare", 1, [])
     call_mail(member, "send_many", 10, 2, "<b>ann</b>")
-    with Browser(tmp_path / "profile") as page:
 
-        def find(key: str) -> None:
-            page.evaluate("document.querySelector('input[name=key]').select()")
-            page.type(key)
-            page.press("Enter")
+    def find(key: str) -> None:
+        page.evaluate("document.querySelector('input[name=key]').select()")
+        page.type(key)
+        page.press("Enter")
 
-        visit(page, member, "machines")
-        find("eleven")
-        expect_text(page, "a prefix is a whole key")
-        find("99")
-        expect_text(page, "There is no such job")
-        find("11")
-        expect_text(page, 'Its group "<b>ann</b>" is held up by the job 10.')
-        expect_text(page, "Workers that could take it: 2")
-        assert page.evaluate("location.hash") == "#machines?name=mail&table=outbox&key=11"
-        page.emulate(390, 900)
-        assert page.evaluate("document.documentElement.scrollWidth") <= 390
-        page.evaluate("document.querySelector('.job-report a').click()")
-        expect_text(page, "It is running.")
+    visit(page, member, "machines")
+    expect(page, "document.querySelector('input[name=key]')")
+    find("eleven")
+    expect_text(page, "a prefix is a whole key")
+    find("99")
+    expect_text(page, "There is no such job")
+    find("11")
+    expect_text(page, 'Its group "<b>ann</b>" is held up by the job 10.')
+    expect_text(page, "Workers that could take it: 2")
+    assert page.evaluate("location.hash") == "#machines?name=mail&table=outbox&key=11"
+    page.emulate(390, 900)
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
+    page.evaluate("document.querySelector('.job-report a').click()")
+    expect_text(page, "It is running.")
 
-        call_mail(member, "outbox.pause", "<b>ann</b>")
-        visit(page, cluster.members[1], "machines?name=mail&table=outbox&key=11")
-        expect_text(page, 'Its group "<b>ann</b>" is paused.')
-        allow_changes(page)
-        click(page, "Resume group")
-        expect_text(page, "is held up")
-        click(page, "Pause table")
-        expect_text(page, "The job table is paused.")
-        assert page.evaluate("problems") == []
+    call_mail(member, "outbox.pause", "<b>ann</b>")
+    visit(page, member, "machines?name=mail&table=outbox&key=11")
+    expect_text(page, 'Its group "<b>ann</b>" is paused.')
+    allow_changes(page)
+    click(page, "Resume group")
+    expect_text(page, "is held up")
+    click(page, "Pause table")
+    expect_text(page, "The job table is paused.")
+    assert page.evaluate("problems") == []
 
 
 @pytest.mark.needs("chromium")
-def test_console_confirms_the_deletion_of_a_string_key_without_its_quotes(tmp_path: Path) -> None:
-    with (
-        Cluster(tmp_path, 1, flags=["--enable-ui", *DIGEST_FLAGS]) as cluster,
-        Browser(tmp_path / "profile") as page,
-    ):
+def test_console_confirms_the_deletion_of_a_string_key_without_its_quotes(
+    tmp_path: Path, page: Browser
+) -> None:
+    with Cluster(tmp_path, 1, flags=["--enable-ui", *DIGEST_FLAGS]) as cluster:
         [member] = cluster.members
         request = {"machine": "digests", "method": "add", "arguments": '["ann"]'}
         wait_until("the job is added", lambda: member.http("/v3/machine/call", request))

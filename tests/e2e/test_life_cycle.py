@@ -102,6 +102,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     site.stop("".join(site.processes), signal.SIGKILL)
 
 
+@pytest.mark.nightly
 def test_cluster_grows_is_wiped_and_shrinks_under_writes(site: Site) -> None:
     site.assign_addresses("a")
     site.start("a")
@@ -133,6 +134,7 @@ def run(*command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("keeps_data", [False, True])
 def test_leader_moves_under_writes(site: Site, keeps_data: bool) -> None:
     """Both ways of "Move a node" in docs/membership.md."""
@@ -157,6 +159,7 @@ def test_leader_moves_under_writes(site: Site, keeps_data: bool) -> None:
     assert (site.member_ids()[name] == old_id) == keeps_data
 
 
+@pytest.mark.nightly
 def test_all_nodes_move_through_a_recovery_of_the_newest_data(site: Site) -> None:
     """The steps of "Move without a quorum" in docs/membership.md."""
 

@@ -18,7 +18,7 @@ from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.member_check import wait_until_served
 from tercet.sim.faults.operator import LOGIN
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member
 from tests.support.net.membership import enable_auth
 
@@ -36,7 +36,7 @@ def frozen(*members: Member) -> Iterator[None]:
             process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_views_of_asyncio_and_blocking_clients_leave_a_frozen_member(tmp_path: Path) -> None:
     async def test(first: Member, leader: Member, blocking: tercet.SyncClient) -> None:
         async with (
@@ -61,7 +61,7 @@ def test_views_of_asyncio_and_blocking_clients_leave_a_frozen_member(tmp_path: P
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", ["tercet", *etcd_cases(in_ci=["etcd37"])])
 def test_check_needs_a_quorum_but_no_token_and_moves_a_watch(server: str, tmp_path: Path) -> None:
     async def test(first: Member, second: Member, leader: Member) -> None:
         async with tercet.connect(leader.endpoint, timeout=TIMEOUT) as admin:

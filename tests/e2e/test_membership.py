@@ -70,7 +70,7 @@ def listed(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {row.get("name", ""): row for row in rows}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcdctl")
 def test_cluster_grows_to_three_under_load_with_strict_reconfig_check(tmp_path: Path) -> None:
     assert run_scenario(grow, tmp_path, largest=3).numbers["members"] == 3
@@ -91,7 +91,7 @@ def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path
     assert 0 < numbers["leader_unavailable_ms"] <= report.longest_unavailable_ms < 10_000
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Path) -> None:
     numbers = run_scenario(catch_up, tmp_path, megabytes=10).numbers
     assert numbers["cuts"] == 1
@@ -100,7 +100,7 @@ def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Pa
     assert numbers["snapshots_begun"] == numbers["snapshots_received"] >= 1, "the transfer must resume"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcdctl")
 def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=[NO_STRICT_RECONFIG]) as cluster:
@@ -176,7 +176,7 @@ def try_promote(cluster: Cluster, member_id: str) -> str:
         return ""
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_leader_transfers_leadership_before_shutdown(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--election-timeout=5000"]) as cluster:  # no election by timeout
         leader = cluster.leader()

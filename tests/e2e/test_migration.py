@@ -13,7 +13,7 @@ import pytest
 from tercet.net.real.launch import TERCET
 
 from tests.support.e2e.differential import KEYS, Server
-from tests.support.e2e.etcd_servers import cluster_of, etcd_case
+from tests.support.e2e.etcd_servers import cluster_of, etcd_case, etcd_cases
 from tests.support.e2e.processes import TIMEOUT, UTL, Cluster
 
 pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.costly]
@@ -86,7 +86,7 @@ def test_etcd_elects_a_leader_on_a_restored_tercet_snapshot(
     assert_serves(target, tercet_snapshot[1])
 
 
-@pytest.mark.parametrize("release", [etcd_case(release) for release in RELEASES])
+@pytest.mark.parametrize("release", etcd_cases(RELEASES, in_ci=["etcd37"]))
 def test_tercet_starts_on_the_snapshot_and_on_the_directory_of_a_killed_etcd(
     tmp_path: Path, release: str
 ) -> None:
@@ -126,7 +126,7 @@ def delete(key: str, end: str = "") -> dict[str, object]:
     return {"request_delete_range": {"key": key, "range_end": end}}
 
 
-@pytest.mark.parametrize("release", [etcd_case(release) for release in ("etcd34", *RELEASES)])
+@pytest.mark.parametrize("release", etcd_cases(in_ci=["etcd37"]))
 def test_watch_and_hash_on_a_restored_snapshot_agree_with_its_etcd(tmp_path: Path, release: str) -> None:
     """The releases differ in which records of the compacted revision they keep."""
     a, b, c = KEYS

@@ -9,13 +9,13 @@ import trio
 
 import tercet
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import TIMEOUT
 
 pytestmark = pytest.mark.costly
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", ["tercet", *etcd_cases(in_ci=["etcd34"])])
 async def test_each_view_equals_a_listing_after_the_writes_of_another_client(
     server: str, tmp_path: Path
 ) -> None:

@@ -18,7 +18,7 @@ from tests.support.reports.firefox import Firefox, needs_firefox, open_firefox
 from tests.support.reports.run.sequence_runs import long_run, page_of
 from tests.support.reports.run.small_campaign import write_campaign
 
-pytestmark = needs_firefox
+pytestmark = [needs_firefox, pytest.mark.nightly]
 
 RIGHT_ARROW = "\ue014"
 

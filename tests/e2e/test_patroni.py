@@ -22,7 +22,6 @@ import pytest
 from tests.support.e2e.non_root import AS_NON_ROOT
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 from tests.support.plugins.software import missing_program
-from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.needs("etcdctl", "psql")
 
@@ -125,7 +124,7 @@ class PatroniNode:
         return done.stdout.strip() if done.returncode == 0 else f"error: {done.stderr}"
 
 
-@pytest.fixture(params=["etcd3", nightly("etcd")])
+@pytest.fixture(params=["etcd3", "etcd"])
 def nodes(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> Iterator[tuple[Cluster, PatroniNode, PatroniNode]]:
@@ -142,6 +141,7 @@ def nodes(
                 node.kill()
 
 
+@pytest.mark.nightly
 def test_patroni_elects_fails_over_and_recovers(nodes: tuple[Cluster, PatroniNode, PatroniNode]) -> None:
     cluster, alpha, beta = nodes
     alpha.start()

@@ -23,6 +23,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.real.disk import RealDisk
 
 from tests.support.e2e.power_cuts import MARKS, disk, power_cuts
+from tests.support.plugins.tiers import nightly
 
 __all__ = ["disk", "power_cuts"]  # fixtures
 
@@ -30,7 +31,6 @@ pytestmark = MARKS
 
 SEEDS = range(5)
 CLIENTS = 4
-MEMBER_CUTS = 30
 TIMEOUT = 120
 #: Small segments and a short log make the member depend on its backend after a few writes.
 PROGRAM = """
@@ -128,9 +128,10 @@ class Load:
         assert not lost
 
 
+@pytest.mark.parametrize("cuts", [8, nightly(30)])
 @pytest.mark.parametrize("separate_wal", [False, True])
 async def test_member_keeps_acknowledged_writes(
-    tmp_path: Path, disk: VolatileDisk, separate_wal: bool
+    tmp_path: Path, disk: VolatileDisk, separate_wal: bool, cuts: int
 ) -> None:
     """With a separate disk, a sync of the WAL does not also flush the backend's journal and drive."""
     rng = random.Random(separate_wal)
@@ -141,7 +142,7 @@ async def test_member_keeps_acknowledged_writes(
     with ProcessCluster(tmp_path, 1, flags, (sys.executable, "-c", PROGRAM), volatile=True) as cluster:
         cluster.start("n1", cluster.names)
         await cluster.healthy("n1")
-        for seed in range(MEMBER_CUTS):
+        for seed in range(cuts):
             with trio.fail_after(TIMEOUT):
                 async with cluster.client() as client, trio.open_nursery() as nursery:
                     for _ in range(CLIENTS):
@@ -150,7 +151,7 @@ async def test_member_keeps_acknowledged_writes(
                         nursery.start_soon(load.defragment, client)
                     await load.wait_for_writes(rng.randint(1, 100))
                     cluster.cut_power("n1", seed)
-                    power_cycle(disk, seed + MEMBER_CUTS)
+                    power_cycle(disk, seed + cuts)
                     nursery.cancel_scope.cancel()
             cluster.reap("n1")
             cluster.restart("n1")

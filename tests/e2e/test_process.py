@@ -31,6 +31,7 @@ def test_log_is_written_to_every_configured_output(tmp_path: Path) -> None:
         assert READY in [line["msg"] for line in lines]
 
 
+@pytest.mark.costly
 def test_member_warns_about_a_library_that_runs_in_pure_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ def test_console_log_format_is_tab_separated(tmp_path: Path) -> None:
         assert (level, bool(message)) == ("info", True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("flags", "words"), [
     (["--log-outputs=/nope/x"],
      'error verifying flags, open sink "/nope/x": open /nope/x: no such file or directory. See'),
@@ -163,7 +165,7 @@ def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
         assert "received signal" not in member.log and "closed etcd server" not in member.log
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_force_new_cluster_recovers_from_a_single_survivor(tmp_path: Path) -> None:
     """After the permanent loss of 2 of 3 members, the survivor keeps its data and accepts writes."""
     with Cluster(tmp_path, 3) as cluster:

@@ -26,6 +26,7 @@ from tests.support.e2e.processes import (
     wait_until,
 )
 from tests.support.net.tls.certificates import Authority
+from tests.support.plugins.tiers import nightly
 
 
 def flip(path: Path, text: bytes) -> None:
@@ -111,7 +112,7 @@ def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -
         assert [get(member, key) for key in ("first", "second")] == [b"nne", b"two"]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--strict-reconfig-check=false"]) as cluster:
         member = cluster.members[2]
@@ -126,7 +127,7 @@ def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Pat
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("source", ["file", "variables"])
+@pytest.mark.parametrize("source", [nightly("file"), "variables"])
 def test_suggested_commands_work_with_mutual_tls_a_learner_and_settings_that_are_not_flags(
     tmp_path: Path, source: str
 ) -> None:
@@ -238,7 +239,7 @@ def test_single_member_without_a_readable_backend_is_restored_from_a_snapshot(tm
         assert get(member, "key") == b"value"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_corrupt_member_with_peers_is_replaced_after_the_suggested_move(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     peers = ",".join(f"n{number}={HOST}:{port}" for number, port in enumerate(free_ports(3)))

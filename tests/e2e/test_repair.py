@@ -38,7 +38,7 @@ def has_moved_its_data(member: Member) -> bool:
     return backend_of(member, "member.damaged").exists()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_each_member_in_turn_repairs_itself_and_no_write_is_lost(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     use_peers(cluster, "--corrupt-check-time=1s")

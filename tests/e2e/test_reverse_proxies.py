@@ -33,9 +33,9 @@ from tests.support.e2e.processes import (
 )
 from tests.support.e2e.reverse_proxies import Proxy, Tls, running_proxy
 from tests.support.net.tls.certificates import Authority
+from tests.support.plugins.tiers import nightly
 
 pytestmark = [pytest.mark.needs("nginx", "haproxy", "curl"), pytest.mark.costly]
-ALL_KINDS = pytest.mark.parametrize("kind", ["nginx", "haproxy", "haproxy-tcp"])
 HTTP_KINDS = pytest.mark.parametrize("kind", ["nginx", "haproxy"])
 
 
@@ -91,7 +91,7 @@ def start(kind: str, site: Site, tmp_path: Path) -> Iterator[Callable[..., Proxy
         yield start_proxy
 
 
-@ALL_KINDS
+@pytest.mark.parametrize("kind", ["nginx", "haproxy", nightly("haproxy-tcp")])
 async def test_burst_above_the_limits_of_a_connection_succeeds(site: Site, start) -> None:
     """nginx allows 128 streams, and sends GOAWAY after 1,000 requests. HAProxy allows 100 streams."""
     async with site.client(start().url) as client:
@@ -104,7 +104,7 @@ async def test_burst_above_the_limits_of_a_connection_succeeds(site: Site, start
         assert found.header.revision == before.header.revision + 1100  # none was applied twice
 
 
-@ALL_KINDS
+@pytest.mark.parametrize("kind", ["nginx", "haproxy", "haproxy-tcp"])
 async def test_read_fails_over_from_a_proxy_whose_member_is_down(site: Site, start) -> None:
     urls = [start(*free_ports(1)).url, start().url]
     async with site.connect(urls[1]) as db:
@@ -135,7 +135,7 @@ async def test_write_that_a_proxy_has_given_up_has_an_unknown_outcome(site: Site
             process.send_signal(signal.SIGCONT)
 
 
-@ALL_KINDS
+@pytest.mark.parametrize("kind", ["nginx", nightly("haproxy"), "haproxy-tcp"])
 async def test_watch_and_lease_outlast_the_idle_timeout(site: Site, start) -> None:
     async with site.client(start(idle_seconds=1).url) as client, site.client(start().url) as writer:
         lease = await writer.lease_grant(600)

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
 pytestmark = [pytest.mark.costly, pytest.mark.needs("etcdctl")]
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=["tercet", *etcd_cases(in_ci=[])])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     configured = cluster_of(request.param, tmp_path_factory.mktemp("revert"))
     configured.members[0].arguments += ["--max-txn-ops=5", "--max-request-bytes=100000"]

@@ -33,6 +33,7 @@ from tests.support.e2e.secret_nodes import (
     with_secret,
 )
 from tests.support.e2e.secret_search import authority_key, find_leaks
+from tests.support.plugins.tiers import nightly
 
 pytestmark = [pytest.mark.costly, needs_namespaces]
 
@@ -88,6 +89,10 @@ def site(request: pytest.FixtureRequest) -> Site:
     return found
 
 
+in_ci_with_auth = pytest.mark.parametrize("site", [nightly("without_auth"), "with_auth"], indirect=True)
+in_ci_without_auth = pytest.mark.parametrize("site", ["without_auth", nightly("with_auth")], indirect=True)
+
+
 @pytest.fixture(scope="module")
 def plaintext(network: Network) -> Node:
     """Return a running node without a secret."""
@@ -97,6 +102,7 @@ def plaintext(network: Network) -> Node:
     return node
 
 
+@in_ci_with_auth
 def test_tercetctl_writes_watches_and_locks(site: Site) -> None:
     workstation = site.workstation
     revision = json.loads(workstation.ctl("put", "watched", "first", "-w", "json"))["header"]["revision"]
@@ -109,6 +115,7 @@ def test_tercetctl_writes_watches_and_locks(site: Site) -> None:
     assert workstation.ctl("get", "watched") == "watched\nsecond\n"
 
 
+@in_ci_without_auth
 def test_tercetctl_and_top_discover_the_members(site: Site) -> None:
     workstation, endpoint = site.workstation, site.nodes[0].endpoint
     urls = [f"https://{node.endpoint}" for node in site.nodes]
@@ -124,6 +131,7 @@ def test_tercetctl_and_top_discover_the_members(site: Site) -> None:
     wait_until("top shows the role of each member", shows_all_members)
 
 
+@in_ci_with_auth
 def test_snapshot_save_and_backup(site: Site) -> None:
     workstation, endpoint = site.workstation, site.nodes[0].endpoint
     workstation.ctl("put", "saved", "in a snapshot", ETCDCTL_ENDPOINTS=endpoint)
@@ -136,6 +144,7 @@ def test_snapshot_save_and_backup(site: Site) -> None:
     workstation.run(*UTL, "snapshot", "status", backup)
 
 
+@in_ci_with_auth
 def test_machine_commands(site: Site) -> None:
     workstation = site.workstation
     assert workstation.ctl("call", "shop.sell", "tea") == "1\n"
@@ -145,6 +154,7 @@ def test_machine_commands(site: Site) -> None:
     assert "tea" in workstation.ctl("machine", "show", "copy", "sales")
 
 
+@in_ci_with_auth
 def test_v2_commands(site: Site) -> None:
     def ctl(*arguments: str) -> str:
         timeouts = ("--timeout=60s", "--total-timeout=60s")
@@ -222,7 +232,7 @@ def test_login_or_exported_certificate_of_a_user_has_only_that_users_rights(with
     assert workstation.ctl("--user=root:password", "put", "key", "value") == "OK\n"
 
 
-@pytest.mark.parametrize("mismatch", ["wrong", "wrong-first", "missing", "unexpected"])
+@pytest.mark.parametrize("mismatch", [nightly("wrong"), "wrong-first", nightly("missing"), "unexpected"])
 def test_mismatch_is_named_on_both_sides(mismatch: str, network: Network) -> None:
     own, given, shown, logged = {
         "wrong": (SECRET, OTHER_SECRET, "it has another secret", "it has another secret than this member"),
@@ -255,6 +265,7 @@ def test_mismatch_is_named_on_both_sides(mismatch: str, network: Network) -> Non
     node.stop()
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("curl")
 def test_local_cluster_dns_and_proxies_ignore_the_variable(network: Network) -> None:
     host = network.add_host("laptop")
@@ -284,6 +295,7 @@ def test_local_cluster_dns_and_proxies_ignore_the_variable(network: Network) -> 
         cluster.stop(signal.SIGINT)
 
 
+@pytest.mark.nightly
 def test_v2_proxy_ignores_the_variable(network: Network, plaintext: Node) -> None:
     host = network.add_host("proxy")
     members = f"--initial-cluster={plaintext.name}=http://{plaintext.host.address}:2380"
@@ -294,6 +306,7 @@ def test_v2_proxy_ignores_the_variable(network: Network, plaintext: Node) -> Non
     proxy.stop()
 
 
+@pytest.mark.nightly
 def test_campaign_on_real_processes_ignores_the_variable(network: Network) -> None:
     options = ("--nodes=1", "--seeds=1..1", "--seconds=1", "--workload=register", "--faults=none")
     command = (*TERCET, "campaign", "run", "--against", shlex.join(TERCET), *options)

@@ -74,6 +74,7 @@ def test_haproxy_finds_every_instance(programs: Programs) -> None:
         programs.wait_for_haproxy(name, addresses)
 
 
+@pytest.mark.nightly
 def test_haproxy_follows_weights_checks_and_failover(
     programs: Programs, west: Cluster, east: Cluster
 ) -> None:
@@ -103,10 +104,12 @@ def test_prometheus_finds_every_instance(programs: Programs, east: Cluster) -> N
     assert (group["targets"], group["labels"]["__meta_tercet_tags"]) == (["[fd00::1]:5432"], ",a,b,")
 
 
+@pytest.mark.nightly
 def test_rolling_restart_behind_the_haproxy_of_the_tutorial_fails_no_request(tmp_path: Path) -> None:
     assert rolling_restart(tmp_path, "haproxy", restarts=1).keys() == {"0", "1", "2"}
 
 
+@pytest.mark.nightly
 def test_dns_listens_on_every_given_address(west: Cluster, tmp_path: Path) -> None:
     with Programs(tmp_path) as programs:
         first, (second,) = programs.dns_port, free_ports(1)

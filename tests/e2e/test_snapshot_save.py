@@ -1,4 +1,4 @@
-"""``tercetctl snapshot save`` and the console against real members that lose their quorum."""
+"""``tercetctl snapshot save`` against real members that lose their quorum."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 
 from tercet.net.common.safeguards import VARIABLE
 
-from tests.support.e2e.console_page import click, expect, expect_text, put, visit
-from tests.support.e2e.etcd_servers import cluster_of, etcd_case
+from tests.support.e2e.console_page import put
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import (
     CTL,
     CTL_TIMEOUT_FLAGS,
@@ -21,13 +21,8 @@ from tests.support.e2e.processes import (
     environment,
     free_ports,
 )
-from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.costly
-
-PAGE_TEXT = "document.body.innerText"
-#: Records the size of each file that the page offers, instead of saving it.
-RECORD_DOWNLOADS = "globalThis.sizes = []; URL.createObjectURL = blob => `#${sizes.push(blob.size)}`; 0"
 
 
 def save(member: Member, file: Path, *flags: str) -> subprocess.CompletedProcess[str]:
@@ -40,7 +35,7 @@ def lose_quorum(member: Member) -> None:
     assert member.http("/v3/cluster/member/add", {"peerURLs": [f"http://{HOST}:{free_ports(1)[0]}"]})
 
 
-@pytest.mark.parametrize("server", ["tercet", etcd_case("etcd37")])
+@pytest.mark.parametrize("server", ["tercet", *etcd_cases(["etcd37"], in_ci=[])])
 def test_save_without_a_quorum_fails_and_keeps_the_earlier_file(server: str, tmp_path: Path) -> None:
     file = tmp_path / "a.db"
     with cluster_of(server, tmp_path / "members") as cluster:
@@ -74,21 +69,3 @@ def test_corrupt_member_is_saved_only_on_request(tmp_path: Path, monkeypatch: py
         assert save(member, file, "--allow-stale", *CTL_TIMEOUT_FLAGS).returncode == 0
         monkeypatch.setenv(VARIABLE, "corrupt-snapshot")
         assert save(member, file, *CTL_TIMEOUT_FLAGS).returncode == 0
-
-
-@pytest.mark.needs("chromium")
-def test_console_offers_no_snapshot_without_a_quorum(tmp_path: Path) -> None:
-    with (
-        Cluster(tmp_path / "members", flags=["--enable-ui"]) as cluster,
-        Browser(tmp_path / "profile") as page,
-    ):
-        [member] = cluster.members
-        visit(page, member, "members")
-        page.evaluate(RECORD_DOWNLOADS)
-        click(page, "Take a snapshot")
-        expect(page, "sizes.length === 1")
-        assert page.evaluate("sizes[0] % 4096") == 32  # whole pages and the hash
-        lose_quorum(member)
-        click(page, "Take a snapshot")
-        expect_text(page, "snapshot save --allow-stale", PAGE_TEXT)
-        assert page.evaluate("sizes.length") == 1

@@ -23,6 +23,7 @@ from tercet.net.real.world import real_world
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
@@ -116,8 +117,8 @@ def restore_with_etcdctl(snapshot: Path, cluster: Cluster) -> None:
     ("source", "restoring", "target"),
     [
         ("etcd", restore_with_tercet, "tercet"),
-        ("tercet", restore_with_tercet, "tercet"),
-        ("tercet", restore_with_tercet, "etcd"),
+        nightly("tercet", restore_with_tercet, "tercet"),
+        nightly("tercet", restore_with_tercet, "etcd"),
         ("tercet", restore_with_etcdctl, "etcd"),
     ],
 )
@@ -153,7 +154,7 @@ def v2_request(cluster: Cluster, target: str, form: str | None = None) -> str:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("restorer", "target"), [("ours", "etcd"), ("etcdctl", "tercet")])
+@pytest.mark.parametrize(("restorer", "target"), [("ours", "etcd"), nightly("etcdctl", "tercet")])
 def test_snapshots_include_v2_keys(tmp_path: Path, restorer: str, target: str) -> None:
     """Cover both restore tools and both servers."""
     source, other = single_member(tmp_path / "a", "tercet"), single_member(tmp_path / "b", target)
@@ -186,7 +187,7 @@ def _without_ttl(text: str) -> str:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("target", ["tercet", "etcd"])
+@pytest.mark.parametrize("target", ["tercet", nightly("etcd")])
 def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, target: str) -> None:
     snapshot = tmp_path / "snapshot.db"
     with single_member(tmp_path / "source", "tercet") as cluster:
@@ -221,7 +222,7 @@ def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
     assert found[0] == found[1]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> None:
     snapshot = tmp_path / "snapshot.db"
     with single_member(tmp_path / "source", "tercet") as source:

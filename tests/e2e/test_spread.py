@@ -20,7 +20,7 @@ import tercet
 from tercet.net.client import lease
 from tercet.net.client.recipes.spread import pacer, participant
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import TIMEOUT
 from tests.support.net.client.blocks.member import member_options
 from tests.support.net.client.spread import KEYS, PREFIX, Nodes, open_nodes, until
@@ -33,7 +33,7 @@ TTL = 600
 only_asyncio = pytest.mark.parametrize("library", ["asyncio"])
 
 
-@pytest.fixture(scope="module", params=["embedded", *SERVERS])
+@pytest.fixture(scope="module", params=["embedded", "tercet", *etcd_cases(in_ci=["etcd37"])])
 def open_client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     folder = tmp_path_factory.mktemp("spread")
     if request.param == "embedded":

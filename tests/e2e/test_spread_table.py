@@ -13,7 +13,7 @@ import pytest
 import tercet
 from tercet.net.client.recipes.spread import table_view
 
-from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import TIMEOUT
 from tests.support.net.client.blocks.member import TTL, member_options
 from tests.support.net.client.spread import Tasks, until
@@ -86,7 +86,7 @@ def test_deletion_during_continuous_writes_keeps_the_bucket(
     run(scenario)
 
 
-@pytest.mark.parametrize("server", SERVERS[1:])
+@pytest.mark.parametrize("server", etcd_cases(in_ci=["etcd37"]))
 def test_etcd_rejects_a_table_before_the_node_joins(server: str, library: str, tmp_path: Path) -> None:
     async def main() -> None:
         async with tercet.connect(cluster.endpoints, timeout=TIMEOUT) as db:

@@ -17,6 +17,7 @@ from tests.support.e2e.processes import (
     free_ports,
     wait_until,
 )
+from tests.support.plugins.tiers import nightly_except
 
 #: Paths that the first start of a member creates in its data directory, in order.
 _FIRST_START_PATHS = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")
@@ -59,7 +60,7 @@ def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("appearing", _FIRST_START_PATHS)
+@pytest.mark.parametrize("appearing", nightly_except(_FIRST_START_PATHS, ["member/wal/*.wal"]))
 def test_member_killed_during_its_first_start_can_start_again(tmp_path: Path, appearing: str) -> None:
     cluster = Cluster(tmp_path)
     (member,) = cluster.members
@@ -89,7 +90,7 @@ def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("appearing", _RESTORE_PATHS)
+@pytest.mark.parametrize("appearing", nightly_except(_RESTORE_PATHS, ["member/identity", "member/snap/db"]))
 def test_interrupted_restore_is_never_served_as_complete(
     tmp_path: Path, snapshot: Path, appearing: str
 ) -> None:

@@ -154,7 +154,7 @@ def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
     assert (leader.returncode, error) == (1, "Error: elect: session expired\n")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_elect_hands_over_when_the_leader_resigns(cluster: Cluster) -> None:
     first = spawn(cluster, "elect", "ctl/el", "one")
     assert line(first).startswith("ctl/el/")
@@ -175,6 +175,7 @@ def test_elect_hands_over_when_the_leader_resigns(cluster: Cluster) -> None:
     first.communicate()
 
 
+@pytest.mark.costly
 def test_lease_is_kept_alive_until_revoked(cluster: Cluster) -> None:
     lease = output_of(cluster, "lease", "grant", "30").split()[1]
     keep_alive = spawn(cluster, "lease", "keep-alive", lease)
@@ -202,6 +203,7 @@ def test_unreachable_endpoint_is_reported_after_the_timeout(cluster: Cluster) ->
     assert f"127.0.0.1:{port}: connection refused" in json.loads(cause)["error"]
 
 
+@pytest.mark.costly
 def test_snapshot_save_status_and_restore(cluster: Cluster, tmp_path: Path) -> None:
     output_of(cluster, "put", "ctl/snap", "kept")
     file = str(tmp_path / "a.db")
@@ -233,7 +235,7 @@ def test_snapshot_status_rejects_an_invalid_file(cluster: Cluster, tmp_path: Pat
     assert (done.returncode, done.stderr) == (1, "Error: invalid database\n")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_make_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, tmp_path: Path) -> None:
     with Cluster(tmp_path / "other", token="mirror") as other:
         output_of(cluster, "put", "ctl/m/1", "old")
@@ -300,6 +302,7 @@ def _run_with_prompt(cluster: Cluster, text: str, *args: str) -> str:
     return out
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tool", "api", "version"), [("ctl", "3", "version"), ("ctl", "2", "--version"), ("utl", "3", "version")]
 )

@@ -81,7 +81,7 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
         assert cluster.members[0].http("/version")["etcdserver"] == "3.7.5"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--peer-auto-tls"], peer_scheme="https") as cluster:
         assert cluster.etcdctl("put", "a", "1") == "OK\n"
@@ -100,7 +100,7 @@ def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
             assert b"HTTP" not in plain.recv(1000)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_peer_with_a_disallowed_common_name_is_rejected(tmp_path: Path) -> None:
     """A member whose common name does not match ``--peer-cert-allowed-cn`` never joins."""
     authority = Authority(tmp_path)

@@ -50,7 +50,7 @@ def test_top_shows_why_the_node_at_a_tls_endpoint_waits(tmp_path: Path) -> None:
         node.stop()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_top_shows_why_a_discovered_member_waits(tmp_path: Path) -> None:
     with Cluster(tmp_path, 2) as cluster:
         running, moved = cluster.members

@@ -37,11 +37,12 @@ def assert_succeeds(*command: str | Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["python_etcd_client.py", "python_celery_task.py"])
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_python_v2_clients_work(cluster: Cluster, script: str) -> None:
     assert_succeeds(sys.executable, SCRIPTS / script, HOST, str(cluster.members[1].client_port))
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("node", TOOLS / "node-etcd" / "node_modules")
 def test_node_v2_client_works(cluster: Cluster) -> None:
     module = TOOLS / "node-etcd" / "node_modules" / "node-etcd"
@@ -49,6 +50,7 @@ def test_node_v2_client_works(cluster: Cluster) -> None:
     assert_succeeds("node", SCRIPTS / "node_etcd_client.js", module, urls)
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("curl", "ip", TOOLS / "vip-manager" / "usr")
 def test_vip_manager_moves_the_address_with_the_leader(tmp_path: Path) -> None:
     manager = TOOLS / "vip-manager" / "usr" / "bin" / "vip-manager"

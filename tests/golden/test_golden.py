@@ -7,6 +7,7 @@ import json
 import os
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from tests.support.golden.replay import (
     read,
     replay,
 )
+from tests.support.plugins.tiers import nightly, nightly_except
 
 #: Each group uses a fresh server or cluster. `c3_` groups use etcdctl, `h3_` groups use the JSON gateway, and
 #: `m3_` groups use both.
@@ -32,6 +34,11 @@ GROUPS = (
     "h3_cluster", "h3_concurrency", "h3_swagger", "m3_txn", "m3_kv", "m3_lease", "m3_http", "m3_json",
     "m3_corrupt", "m3_quota", "m3_limits", "m3_cluster", "m3_tls", "m3_mutual", "m3_spelling", "m3_variables",
 )  # fmt: skip
+#: CI omits the groups that mostly check etcdctl itself, or whose RPCs another group also calls.
+NIGHTLY_GROUPS = {
+    "c3_member_life", "c3_misc", "c3_cluster", "c3_lease", "c3_mirror", "c3_snapshot", "c3_kv", "c3_tls",
+    "h3_cluster", "m3_tls", "m3_spelling", "m3_variables",
+}  # fmt: skip
 #: The gateway groups that are also replayed with ``--reported-version``, against the recordings of etcd 3.4.
 GROUPS_34 = ("h3_lease", "m3_http", "m3_json", "m3_corrupt", "h3_concurrency", "h3_swagger")
 MAX_DISAGREEMENT_RATIO = 0.03
@@ -40,10 +47,12 @@ pytestmark = pytest.mark.needs("etcdctl", "etcdctl37", "etcdutl37")
 
 
 @pytest.fixture(scope="module")
-def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Record every group against Tercet."""
+def recorded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Record the groups of the selected tests against Tercet."""
+    selected = [item for item in request.session.items if item.path == request.path]
+    groups = [item.callspec.params["group"] for item in selected if "recorded" in item.fixturenames]
     directory = tmp_path_factory.mktemp("golden")
-    replay(directory, GROUPS, "--etcd", f"{shlex.quote(sys.executable)} -m tercet")
+    replay(directory, groups, "--etcd", f"{shlex.quote(sys.executable)} -m tercet")
     return directory
 
 
@@ -53,17 +62,18 @@ def disagreements() -> dict[str, str]:
     return found
 
 
-@pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.parametrize("group", nightly_except(GROUPS, set(GROUPS) - NIGHTLY_GROUPS))
 def test_responses_match_etcd(recorded: Path, group: str) -> None:
     differing, listed = differences(recorded, group), disagreements()
     assert {name: pair for name, pair in differing.items() if name not in listed} == {}
     assert [name for name in read(RECORDINGS, group) if name in listed and name not in differing] == []
 
 
-def test_gateway_matches_etcd_34_when_that_version_is_reported(tmp_path: Path) -> None:
+@pytest.mark.parametrize("groups", [("m3_http", "m3_json"), nightly(GROUPS_34)], ids=["sample", "all"])
+def test_gateway_matches_etcd_34_when_that_version_is_reported(tmp_path: Path, groups: Sequence[str]) -> None:
     server = f"{shlex.quote(sys.executable)} -m tercet --reported-version=3.4.35"
-    replay(tmp_path, GROUPS_34, "--etcd", server, "--etcdctl", "etcdctl")
-    differing = [name for group in GROUPS_34 for name in differences(tmp_path, group, RECORDINGS_34)]
+    replay(tmp_path, groups, "--etcd", server, "--etcdctl", "etcdctl")
+    differing = [name for group in groups for name in differences(tmp_path, group, RECORDINGS_34)]
     assert differing == ["m3_http/with-token-bearer"]  # Tercet always accepts the Bearer scheme
 
 

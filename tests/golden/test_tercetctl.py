@@ -17,8 +17,8 @@ GROUPS = (
     "m3_lease", "m3_quota", "m3_spelling", "c3_snapshot", "c3_downgrade",
 )  # fmt: skip
 
-#: tercetctl is frozen, so CI compares only keys, and the commands of the runbooks.
-GROUPS_IN_CI = {"m3_kv", "m3_cluster", "c3_snapshot"}
+#: tercetctl is frozen, so CI compares only keys and snapshots.
+GROUPS_IN_CI = {"m3_kv", "c3_snapshot"}
 
 pytestmark = pytest.mark.needs("etcd37")
 

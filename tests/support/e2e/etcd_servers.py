@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,13 @@ def etcd_case(release: str, *more: Any) -> Any:
     return pytest.param(release, *more, id=release, marks=pytest.mark.needs(_PROGRAMS[release]))
 
 
-SERVERS = ("tercet", *map(etcd_case, _PROGRAMS))
+def etcd_cases(releases: Iterable[str] = _PROGRAMS, *, in_ci: Collection[str]) -> list[Any]:
+    """Return a case for each release. Those that are not ``in_ci`` are nightly."""
+    cases = []
+    for release in releases:
+        tier = [] if release in in_ci else [pytest.mark.nightly]
+        cases.append(pytest.param(release, id=release, marks=[pytest.mark.needs(_PROGRAMS[release]), *tier]))
+    return cases
 
 
 def cluster_of(server: str, folder: Path, size: int = 1) -> Cluster:

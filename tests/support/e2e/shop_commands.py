@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import shlex
-import subprocess
-import sys
-from pathlib import Path
 
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
+from . import machine_commands
+from .processes import Cluster, Member, wait_until
 from .shop_machine import order_request
 
 
@@ -18,13 +16,5 @@ def order(member: Member, *arguments: object) -> None:
     assert member.http("/v3/machine/call", order_request(*arguments)) is not None
 
 
-def run(program: str, *arguments: str) -> str:
-    command = [str(Path(sys.executable).with_name(program)), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, env=environment())
-    return done.stdout + done.stderr
-
-
 def ctl(cluster: Cluster, line: str) -> str:
-    return run(
-        "tercetctl", *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[-1].endpoint, *shlex.split(line)
-    )
+    return machine_commands.ctl(cluster.members[-1], *shlex.split(line))
