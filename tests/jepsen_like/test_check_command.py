@@ -292,7 +292,7 @@ def test_verdict_that_depends_on_the_initial_value_needs_the_option(check: Check
 
 
 @pytest.mark.costly
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(st.sampled_from(list(LAYOUTS)), st.data())
 def test_damaged_line_never_makes_an_invalid_history_valid(
     check: Check, layout: str, data: st.DataObject

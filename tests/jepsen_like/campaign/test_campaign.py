@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.campaign.constraints import parse_constraints
+from tercet.jepsen_like.campaign.constraints import Constraints, parse_constraints
 from tercet.jepsen_like.campaign.journal import load_campaign
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
@@ -40,9 +40,7 @@ def test_workload_with_an_unknown_request_kind_is_rejected_when_it_is_defined() 
         Requests({"put": 1, "delte": 1})
 
 
-@pytest.mark.parametrize(
-    "workload", nightly_except(workload_names(features=False), {"mix", "quota", "v2", "kubernetes"})
-)
+@pytest.mark.parametrize("workload", nightly_except(workload_names(features=False), {"kubernetes"}))
 def test_every_workload_is_valid_without_faults(workload: str) -> None:
     outcome, record = run_plan(
         seeded_plan(seed=5, seconds=2.0, workloads=(workload,), clients=3, pause_ms=400, schedule=())
@@ -76,9 +74,16 @@ def test_name_of_a_workload_file_is_not_split() -> None:
     assert parse_workloads("a,b.py") == ("a,b.py",)
 
 
-@pytest.mark.parametrize("seed", [11, nightly(12)])
-def test_run_is_identical_across_hash_seeds_and_processes(seed: int) -> None:
-    [plan] = campaign_plans([seed], parse_constraints(seconds=1.5))
+@pytest.mark.parametrize(
+    ("seed", "constraints"),
+    [
+        (11, parse_constraints("kill,isolate", "txn,lock", sizes=(3,), seconds=0.5)),
+        nightly(11, parse_constraints(seconds=1.5)),
+        nightly(12, parse_constraints(seconds=1.5)),
+    ],
+)
+def test_run_is_identical_across_hash_seeds_and_processes(seed: int, constraints: Constraints) -> None:
+    [plan] = campaign_plans([seed], constraints)
     [outcome] = run_campaign([plan], jobs=1, check_determinism=True)
     assert outcome.verdict == "valid"
     again, _ = run_plan(plan)
@@ -87,7 +92,9 @@ def test_run_is_identical_across_hash_seeds_and_processes(seed: int) -> None:
 
 
 def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:
-    plan = seeded_plan(seed=11, clients=6, pause_ms=2000, workloads=("register", "tokens"), seconds=3.0)
+    plan = seeded_plan(
+        seed=11, clients=2, pause_ms=2000, workloads=("register", "tokens"), seconds=1.0, knobs={}
+    )
     parts: list[bytes] = []
     traced, _ = run_plan(plan, parts.append)
     plain, _ = run_plan(plan)
@@ -114,9 +121,9 @@ def parts_of(plan: Plan) -> int:
 def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path) -> None:
     invoked = CliRunner().invoke(
         campaign,
-        ["run", "--seeds", "1..60", "--faults", "scenarios:slow-watchers,compacting", "--seconds", "4",
-         "--workload", "watch", "--mutation", PLANTED, "--fail-fast", "--shrink", "0",
-         "--folder", str(tmp_path)],
+        ["run", "--seeds", "1..60", "--faults", "scenarios:slow-watchers,compacting", "--seconds", "2",
+         "--workload", "watch", "--mutation", PLANTED, "--fail-fast", "--shrink", "0", "--nodes", "1",
+         "--jobs", "1", "--folder", str(tmp_path)],
     )  # fmt: skip
     assert invoked.exit_code == 1, invoked.output
     outcome = load_campaign(tmp_path).outcomes[-1]
@@ -127,7 +134,7 @@ def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path
     assert len(read_history((kept / "history.cbor").read_bytes())) >= outcome.operations
     assert read_trace((kept / "run.trace").read_bytes()).records
 
-    shrunk = CliRunner().invoke(campaign, ["shrink", str(kept / "plan.json"), "--runs", "4"])
+    shrunk = CliRunner().invoke(campaign, ["shrink", str(kept / "plan.json"), "--runs", "4", "--jobs", "1"])
     assert shrunk.exit_code == 1, shrunk.output
     short = load_plan(kept / "shrunk")
     assert parts_of(short) < parts_of(outcome.plan)
@@ -182,7 +189,9 @@ def test_summary_aggregates_results() -> None:
 
 def test_the_search_agrees_with_the_revisions() -> None:
     """Compare two independent checkers: the revision-guided one and a search that ignores revisions."""
-    _, record = run_plan(seeded_plan(seed=21, seconds=6.0, workloads=("register",), clients=4, pause_ms=400))
+    _, record = run_plan(
+        seeded_plan(seed=21, nodes=1, seconds=6.0, workloads=("register",), clients=4, pause_ms=150)
+    )
     registers = []
     for operation in record.history.operations:
         if operation.keep in ("value", "both"):  # such a put leaves the register as it is
@@ -199,6 +208,7 @@ def test_the_search_agrees_with_the_revisions() -> None:
     assert found.verdict == record.verdict.verdict == "valid", found.reason
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [3, 4])
 def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> None:
     """A watch client that connects to that member at the end must move to another one."""

@@ -100,7 +100,7 @@ def test_search_is_bounded_and_prefers_what_a_client_sees(
     assert (concrete and concrete.checker, runs) == (best, tried)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_imagined_power_cut_becomes_a_real_one_that_survives_shrinking() -> None:
     plan = replace(PROBED, nodes=1, mutation="single-node-skips-fsync", fail_fast=True)
     imagined, _ = run_plan(plan)
@@ -138,7 +138,7 @@ def test_zoo_accepts_a_hypothetical_failure_only_with_a_reason() -> None:
     assert replace(result, is_hypothetical=True, mutation="joint-single-majority").confirmed
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_guide_shows_the_outputs_of_its_commands() -> None:
     text = (DOCS / "campaigns.md").read_text()
     emptied = re.sub(r"(-->\n\n```text\n).*?```", r"\1```", text, flags=re.DOTALL)

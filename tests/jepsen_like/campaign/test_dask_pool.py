@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 PLANS = [
-    seeded_plan(seed=seed, pause_ms=1000, seconds=1.0, clients=2, workloads=("register",))
+    seeded_plan(seed=seed, pause_ms=1000, nodes=1, seconds=1.0, clients=2, workloads=("register",))
     for seed in range(8)
 ]
 GREEDY = """
@@ -120,6 +120,7 @@ def test_lost_worker_loses_no_results(start: Start, scheduler: str) -> None:
     assert found == {outcome.seed: outcome.digest for outcome in run_campaign(PLANS)}
 
 
+@pytest.mark.nightly
 def test_incompatible_workers_are_excluded_and_failures_are_stored(
     start: Start, scheduler: str, tmp_path: Path
 ) -> None:
@@ -141,6 +142,8 @@ def test_incompatible_workers_are_excluded_and_failures_are_stored(
         scheduler,
         "--seeds",
         "1..6",
+        "--nodes",
+        "1",
         "--seconds",
         "1",
         "--workload",

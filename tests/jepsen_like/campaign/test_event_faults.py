@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from tercet.core.mvcc.store import Store
+from tercet.jepsen_like.campaign.choices import BLOCK_SEEDS
 from tercet.jepsen_like.campaign.event_faults import EVENTS, REACTIONS, faults_at
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.scenarios import knobs_for_faults
@@ -22,6 +23,7 @@ from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
 from tercet.sim.faults.triggers import OTHER, SELF
 from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
+from tests.support.plugins.tiers import nightly
 from tests.tools.default_campaign import default_plans
 
 QUIET = Plan(seed=1, seconds=2.0, clients=3, workloads=("register",), pause_ms=400, schedule=(), knobs={})
@@ -34,7 +36,9 @@ def test_tables_name_known_marks_reactions_and_kinds() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("event", ["log truncated", "learner promoted", "snapshot.receive.written"])
+@pytest.mark.parametrize(
+    "event", ["log truncated", nightly("learner promoted"), nightly("snapshot.receive.written")]
+)
 def test_cause_leads_to_the_event_and_its_reaction(
     event: str, scan: Callable[[range], Iterator[int]]
 ) -> None:
@@ -91,7 +95,7 @@ def test_triggers_are_stored_described_checked_and_shrunk() -> None:
 
 @pytest.mark.costly
 def test_every_plan_of_a_default_campaign_can_be_replayed() -> None:
-    for plan in default_plans(range(1, 301)):
+    for plan in default_plans(range(1, BLOCK_SEEDS + 1)):
         require_trusted(plan, ())
 
 
@@ -123,7 +127,7 @@ def test_leader_transfers_leadership_in_a_graceful_shutdown_and_returns() -> Non
     assert (outcome.points["leadership handed over"] > 0, outcome.points["start.counted"]) == (True, 4)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_damaged_snapshot_reveals_a_missing_checksum(
     monkeypatch: pytest.MonkeyPatch, scan: Callable[[range], Iterator[int]]
 ) -> None:
@@ -138,14 +142,14 @@ def test_damaged_snapshot_reveals_a_missing_checksum(
     assert run_plan(plan)[0].verdict == "valid"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_dropped_watch_events_violate_a_watch_guarantee(scan: Callable[[range], Iterator[int]]) -> None:
     """If the planted bug had an outdated signature, a run would find only its ``TypeError``."""
     plan = replace(QUIET, workloads=("watch",), mutation="slow-watch-drops-events")
     assert any(run_plan(replace(plan, seed=seed))[0].checker == "watch" for seed in scan(range(10)))
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_snapshot_reveals_a_watch_that_overlooks_its_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     def skip_removed_events(watcher: Watcher, store: Store) -> bool:
         if watcher.lagging and watcher.next_revision >= watcher._compacted:

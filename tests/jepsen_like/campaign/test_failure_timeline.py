@@ -86,6 +86,7 @@ def test_text_has_the_story_before_the_settings_and_lists_a_fault_once() -> None
     assert text.count("latency") == 1
 
 
+@pytest.mark.costly
 def test_state_machine_calls_have_arguments_and_results(monkeypatch: pytest.MonkeyPatch) -> None:
     """Queries see no rows. Unlike a race, this fails the first iteration under every schedule."""
     evaluate = Queries._evaluate

@@ -1,5 +1,6 @@
 """Runs with a lasting fault pass on a correct cluster, and find the bugs that healing would hide."""
 
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -15,19 +16,31 @@ from tercet.jepsen_like.campaign.store import describe_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.sim.faults.catalog import Fault
 
+from tests.support.plugins.tiers import nightly
+
 PROGRESS = "progress during a fault"
 FRAMEWORK_CALLS = "command query event timer lock job lock-step election-step spread-step job-step"
+#: Wherever a fault leaves the choice, only the first seed adds the framework, which makes a run much longer.
+WITH_FRAMEWORK, WITHOUT_FRAMEWORK = 1, 4
+#: Further tests below run "large-packet-loss", "blocked-direction" and "slow-backend" in CI.
+IN_CI = [
+    ("cannot-confirm-reads", WITH_FRAMEWORK),
+    *((name, WITHOUT_FRAMEWORK) for name in ("long-round-trips", "full-disk", "small-disk", "hung-wal")),
+]
 
 
-def lasting_plan(name: str, mutation: str = "", seed: int = 1) -> Plan:
+def lasting_plan(name: str, mutation: str = "", seed: int = WITH_FRAMEWORK) -> Plan:
     [plan] = campaign_plans([seed], parse_constraints(f"lasting:{name}", sizes=(3,)))
     return msgspec.structs.replace(plan, mutation=mutation)
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", LASTING_FAULTS)
-def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
-    outcome, record = run_plan(lasting_plan(name))
+@pytest.mark.parametrize(
+    ("name", "seed"),
+    [*IN_CI, *(nightly(*case) for case in product(LASTING_FAULTS, [WITH_FRAMEWORK]) if case not in IN_CI)],
+)
+def test_cluster_makes_progress_while_the_fault_lasts(name: str, seed: int) -> None:
+    outcome, record = run_plan(lasting_plan(name, seed=seed))
     assert outcome.verdict == "valid", outcome.reason
     conditions = outcome.plan.conditions
     assert conditions is not None
@@ -50,7 +63,7 @@ def test_every_fault_that_leaves_space_runs_the_framework_with_some_seeds() -> N
         assert has_framework == (name != "small-disk")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "name", "violated"),
     [
@@ -89,7 +102,9 @@ def test_planted_bug_is_found(mutation: str, name: str, violated: str) -> None:
 @pytest.mark.parametrize(
     ("mutation", "name", "seed", "target"),
     [
-        pytest.param("one-full-disk-stops-writes", "full-disk", 3, "n4", id="learner"),
+        pytest.param(
+            "one-full-disk-stops-writes", "full-disk", 3, "n4", id="learner", marks=pytest.mark.nightly
+        ),
         pytest.param("stuck-leader-stays", "large-packet-loss", 4, "n1", id="leader"),
     ],
 )
@@ -112,7 +127,7 @@ def test_tasks_leave_a_member_that_needs_one_snapshot_after_another() -> None:
 
 @pytest.mark.costly
 def test_bounds_end_when_another_fault_begins() -> None:
-    plan = lasting_plan("slow-backend")
+    plan = lasting_plan("slow-backend", seed=WITHOUT_FRAMEWORK)
     outcome, _ = run_plan(msgspec.structs.replace(plan, schedule=(Fault(5000, "power-cut-all", 5000),)))
     assert outcome.verdict == "valid", outcome.reason
 

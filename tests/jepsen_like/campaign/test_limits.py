@@ -19,6 +19,7 @@ from tercet.net.replica.proposal_queue import ProposalQueue
 from tercet.net.storage.quota import Quota
 from tercet.sim.faults.schedules import read_faults
 
+from tests.support.plugins.tiers import nightly
 from tests.tools.default_campaign import default_plans
 
 #: The least share of each workload's runs that has the fault.
@@ -41,7 +42,7 @@ def outcomes_of_puts(record: Record) -> list[str]:
     return [call.error for call in record.history.operations if call.f == "put"]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_every_limit_meets_every_workload() -> None:
     kinds_by_workload: dict[str, list[set[str]]] = {}
     for plan in default_plans(range(1, 1001)):
@@ -121,9 +122,9 @@ def test_alarm_that_outlasts_the_fault_is_a_violation(monkeypatch: pytest.Monkey
 @pytest.mark.costly
 @pytest.mark.parametrize(("workloads", "faults", "command"), [
     (("lease-expiry",), "", Command.LEASE_EXPIRE),
-    (("register", "auto-compaction"), "", Command.COMPACTION),
+    nightly(("register", "auto-compaction"), "", Command.COMPACTION),
     (("register", "machines"), "", Command.MACHINE_WRITES),
-    (("register",), ",grow@100+4000=1", Command.MEMBER_PROMOTE),
+    nightly(("register",), ",grow@100+4000=1", Command.MEMBER_PROMOTE),
 ])  # fmt: skip
 def test_cluster_recovers_from_the_rejection_of_its_own_work(
     workloads: tuple[str, ...], faults: str, command: Command, monkeypatch: pytest.MonkeyPatch
@@ -142,7 +143,7 @@ def test_cluster_recovers_from_the_rejection_of_its_own_work(
     assert command in rejected
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_rejection_reveals_an_expiry_that_is_never_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     callback = LeaseExpirer._expiry_callback
 

@@ -31,7 +31,7 @@ def test_members_with_a_small_quota_have_peers() -> None:
     assert {plan.has_peers for plan in default_plans(range(1, 26)) if plan.main_workload == "quota"} == {True}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_default_campaign_compacts_by_size(messages: set[str]) -> None:
     for plan in default_plans(range(1, 61)):
         if plan.main_workload == "quota" and "auto-compaction" not in plan.features:
@@ -43,7 +43,7 @@ def test_default_campaign_compacts_by_size(messages: set[str]) -> None:
     pytest.fail("no member has compacted")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_client_of_the_default_campaign_meets_another_incarnation(messages: set[str]) -> None:
     plan = next(plan for plan in default_plans(range(1, 26)) if plan.runbook == "lost-members-return")
     outcome, _ = run_plan(plan)

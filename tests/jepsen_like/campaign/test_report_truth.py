@@ -145,7 +145,7 @@ def marked_lines(report: str) -> list[str]:
 @pytest.mark.parametrize(
     ("plan", "marked_call"),
     [
-        pytest.param(_TOKENS, r"get\(b'g/tokens'\) -> \(", id="tokens"),
+        pytest.param(_TOKENS, r"get\(b'g/tokens'\) -> \(", id="tokens", marks=pytest.mark.nightly),
         pytest.param(_BATCHES, r"call\(.*\) -> unknown", id="batches"),
     ],
 )

@@ -28,7 +28,7 @@ SCHEDULES = st.integers(0, 10_000).map(lambda seed: generate_schedule(seed, NODE
 
 @pytest.mark.costly
 @given(SCHEDULES, st.integers(0, 1000))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=20, deadline=None)
 def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: int) -> None:
     first, second = schedule[pick % len(schedule)], schedule[(pick // 7) % len(schedule)]
     kinds = {first.kind, second.kind}

@@ -19,7 +19,12 @@ def test_members_are_freed_after_a_run_with_many_kinds_of_errors() -> None:
     gc.collect()
     before = count_members()
     plan = seeded_plan(
-        seed=1, clients=4, pause_ms=2000, seconds=2.0, workloads=("txn", "unusual-requests", "permissions")
+        seed=1,
+        nodes=1,
+        clients=4,
+        pause_ms=2000,
+        seconds=2.0,
+        workloads=("txn", "unusual-requests", "permissions"),
     )
     outcome = run_job(Job(plan)).outcome
     assert outcome is not None and outcome.verdict == "valid"

@@ -297,7 +297,7 @@ def test_contradiction_stands_if_search_without_watches_hits_the_limit() -> None
     assert (found.verdict, found.reason) == ("invalid", "no operation can have created revision 3")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_100000_operations_need_no_search() -> None:
     found = check_etcd(etcd_history(100_000, 1))
     assert (found.verdict, found.steps) == ("valid", 0)

@@ -21,7 +21,6 @@ from tercet.jepsen_like.history.format import (
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
-from tests.support.plugins.tiers import nightly
 
 SECOND = 1_000_000_000
 
@@ -69,8 +68,8 @@ def test_early_or_late_expiry_is_invalid() -> None:
     assert "still existed 3.900 s after its TTL" in late.reason
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("seed", [2, nightly(3), nightly(6)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", [2, 3, 6])
 def test_run_under_faults_is_valid(seed: int) -> None:
     outcome, _ = run_plan(seeded_plan(seed=seed, clients=5, pause_ms=1000, workloads=("v2",), seconds=8.0))
     assert (outcome.verdict, outcome.reason) == ("valid", "")

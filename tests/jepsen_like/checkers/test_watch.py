@@ -22,6 +22,8 @@ from tercet.jepsen_like.history.format import (
 )
 from tercet.sim.common.objects import ObjectId
 
+from tests.support.plugins.tiers import nightly
+
 A2 = Kv("a", "1", 2, 2, 1)
 A3 = Kv("a", "2", 2, 3, 2)
 B4 = Kv("b", "1", 4, 4, 1)
@@ -336,8 +338,9 @@ def sparsely_observed(seed: int) -> History:
 
 
 @pytest.mark.costly
-def test_no_choice_among_indeterminate_writes_is_held_against_a_correct_watch() -> None:
-    reasons = {seed: check_history(sparsely_observed(seed)).reason for seed in range(5000)}
+@pytest.mark.parametrize("seeds", [1000, nightly(5000)])
+def test_no_choice_among_indeterminate_writes_is_held_against_a_correct_watch(seeds: int) -> None:
+    reasons = {seed: check_history(sparsely_observed(seed)).reason for seed in range(seeds)}
     assert {seed: reason for seed, reason in reasons.items() if reason} == {}
 
 

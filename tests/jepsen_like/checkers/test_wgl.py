@@ -95,12 +95,14 @@ def test_registers_agree_with_brute_force(operations: list[Operation]) -> None:
     agree(operations, MODELS["register"])
 
 
+@pytest.mark.costly
 @given(histories(("read", "write", "cas", "cas")))
 @settings(max_examples=150, deadline=None)
 def test_cas_registers_agree_with_brute_force(operations: list[Operation]) -> None:
     agree(operations, MODELS["cas-register"])
 
 
+@pytest.mark.costly
 @given(histories(("put", "append", "get")))
 @settings(max_examples=150, deadline=None)
 def test_key_value_stores_agree_with_brute_force(operations: list[Operation]) -> None:

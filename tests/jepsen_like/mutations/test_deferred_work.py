@@ -62,7 +62,7 @@ def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
     assert any(outcome.violations and outcome.violations[0].property == rule for outcome in outcomes)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_expiries_are_checked_from_the_founding_of_a_cluster_with_peers(scan: Scan) -> None:
     pauses = tuple(Fault(1500, "pause", 2000, (name,)) for name in ("n1", "n2", "n3"))
     plan = replace(_LEASES, nodes=3, has_peers=True, schedule=pauses, mutation="paused-leader-expires-leases")

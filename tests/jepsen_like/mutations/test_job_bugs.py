@@ -10,6 +10,7 @@ from tercet.jepsen_like.campaign.plan import run_plan
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -35,7 +36,10 @@ plan = partial(
 )
 
 
-@pytest.mark.parametrize("bug", ANOMALIES)
+@pytest.mark.parametrize(
+    "bug",
+    nightly_except(ANOMALIES, {"job-lost-on-failure"}),
+)
 def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     for seed in scan(range(1, 20)):
         outcome, _ = run_plan(plan(seed=seed, mutation=bug, knobs={}))

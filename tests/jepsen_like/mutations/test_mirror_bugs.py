@@ -17,6 +17,7 @@ from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -40,7 +41,7 @@ small_plan = partial(
 )
 
 
-@pytest.mark.parametrize("bug", CASES)
+@pytest.mark.parametrize("bug", nightly_except(CASES, {"mirror-loses-change"}))
 def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     knobs, anomaly = CASES[bug]
     for seed in scan(range(1, 20)):
@@ -53,6 +54,7 @@ def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     pytest.fail("no run has found the bug")
 
 
+@pytest.mark.nightly
 def test_workload_finds_a_read_that_exceeds_its_limit(monkeypatch: pytest.MonkeyPatch, scan: Scan) -> None:
     current = Mirror.current
     monkeypatch.setattr(Mirror, "current", lambda mirror, max_age=1.5: current(mirror, max_age))
@@ -68,6 +70,7 @@ def test_slow_clocks_cause_no_false_alarm() -> None:
     assert outcome.verdict == "valid", outcome.reason
 
 
+@pytest.mark.nightly
 def test_mirror_that_stays_on_a_faulty_member_is_found_while_the_fault_lasts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -10,6 +10,7 @@ from tercet.jepsen_like.campaign.plan import run_plan
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 
 pytestmark = pytest.mark.costly
 
@@ -22,7 +23,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("bug", CASES)
+@pytest.mark.parametrize("bug", nightly_except(CASES, {"spread-releases-early"}))
 def test_workload_finds_planted_bug(bug: str, scan: Scan) -> None:
     workload, anomaly = CASES[bug]
     plan = partial(

@@ -20,6 +20,7 @@ from tercet.jepsen_like.real.world import Processes
 from tercet.sim.faults.catalog import Fault
 
 from tests.support.e2e.processes import wait_until
+from tests.support.plugins.tiers import nightly
 
 PAUSING_PARENT = """
 import pathlib, signal
@@ -62,7 +63,7 @@ def test_child_of_a_wrapper_is_paused_and_dies_with_a_killed_campaign(tmp_path: 
 
 @pytest.mark.costly
 @pytest.mark.needs("etcd")
-@pytest.mark.parametrize("script", ['etcd "$@"; echo done', 'exec timeout 600 etcd "$@"'])
+@pytest.mark.parametrize("script", ['etcd "$@"; echo done', nightly('exec timeout 600 etcd "$@"')])
 def test_wrapped_server_is_killed_and_restarts(script: str) -> None:
     outcome = run_plan_on_processes(wrapped(script, "kill@0+100:n1")).outcome
     assert outcome.verdict != "invalid", outcome.reason

@@ -127,7 +127,7 @@ def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
     run_until_complete(plan, tmp_path, operations_min=21)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcd")
 def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     moved: list[str] = []
@@ -153,7 +153,7 @@ def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch:
     assert moved == ["n1", "n2", "n3"]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
     """Without the retention flag nothing is compacted, which the auto-compaction workload reports."""
     plan = Plan(
@@ -165,6 +165,7 @@ def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
     assert outcome.verdict == "valid", outcome.reason
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "fields", [*CONFIGURATIONS, WORKLOADS["auto-compaction"].options, WORKLOADS["tokens"].options]
 )
@@ -281,7 +282,7 @@ def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest
     assert "faults cannot be injected" in refused.output
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcd")
 def test_kubernetes_workload_runs_on_a_server_with_a_partial_api(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -313,6 +314,7 @@ async def _put_and_list(endpoints: str, value: str) -> dict[str, str]:
         return {one.key: one.value for one in await db.range(prefix="")}
 
 
+@pytest.mark.costly
 def test_summary_is_printed_if_a_later_run_fails_to_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

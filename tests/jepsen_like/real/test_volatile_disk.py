@@ -20,6 +20,7 @@ from tercet.sim.faults.catalog import Fault
 
 from tests.support.e2e.power_cuts import MARKS, disk, leftovers, power_cuts
 from tests.support.e2e.processes import wait_until
+from tests.support.plugins.tiers import nightly
 
 __all__ = ["disk", "power_cuts"]  # fixtures
 
@@ -62,7 +63,7 @@ def test_death_of_the_drive_is_an_error_and_leaves_no_mount(disk: VolatileDisk, 
         disk.cut_power(1)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [nightly(signal.SIGINT), signal.SIGKILL])
 def test_interrupted_campaign_leaves_no_mount_or_loop_device(tmp_path: Path, number: int) -> None:
     env = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen([*CAMPAIGN, "--seconds=60"], cwd=tmp_path, env=env) as campaign:
@@ -80,7 +81,7 @@ def test_interrupted_campaign_leaves_no_mount_or_loop_device(tmp_path: Path, num
 
 @pytest.mark.parametrize(
     "prefix",
-    [("setpriv", "--bounding-set=-sys_admin"), ("env", "FUSE_LIBRARY_NAME=missing")],
+    [("setpriv", "--bounding-set=-sys_admin"), nightly(("env", "FUSE_LIBRARY_NAME=missing"))],
     ids=["root", "libfuse"],
 )
 def test_campaign_warns_that_it_only_kills_without(tmp_path: Path, prefix: tuple[str, ...]) -> None:
@@ -92,6 +93,7 @@ def test_campaign_warns_that_it_only_kills_without(tmp_path: Path, prefix: tuple
     assert {fault.kind for fault in outcome.plan.schedule} == {"kill"}
 
 
+@pytest.mark.nightly
 def test_cluster_survives_power_cuts_and_the_replacement_of_a_disk(tmp_path: Path) -> None:
     schedule = (
         Fault(500, "power-cut", 100, ("n1",)),

@@ -23,6 +23,8 @@ from tercet.jepsen_like.checkers.verdict import Limits
 from tercet.jepsen_like.testing import history as history_module
 from tercet.sim.common.violation import NothingToCheck
 
+from tests.support.plugins.tiers import nightly
+
 
 @dataclass
 class Call:
@@ -256,7 +258,7 @@ def check(calls: list[Call], workload: str, steps: int = 1_000_000) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("lost", [0, 0.1])
+@pytest.mark.parametrize("lost", [nightly(0), 0.1])
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_history_with_revisions_is_valid_within_few_steps(workload: str, lost: float) -> None:
     check(run_clients(workload, lost), workload)

@@ -169,6 +169,7 @@ def test_timeline_and_trace_show_machine_calls_errors_and_locks() -> None:
     assert b"test counter.add(n=3, held=tercet.UNFENCED) -> 3" in b"".join(trace)
 
 
+@pytest.mark.costly
 def test_simulated_test_fails_if_no_call_succeeds_in_any_run() -> None:
     history = sequential(("pop", UNKNOWN))
 

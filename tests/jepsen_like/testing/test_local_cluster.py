@@ -11,6 +11,8 @@ import trio
 import tercet
 from tercet.jepsen_like.testing.local_cluster import SpareCluster
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(scope="module")
 def tercet_spare_cluster() -> Iterator[SpareCluster]:
@@ -53,7 +55,6 @@ def test_unknown_member_name_is_rejected(tercet_cluster: tercet.LocalCluster) ->
         tercet_cluster.pause("n9")
 
 
-@pytest.mark.costly
 def test_heal_reports_a_member_that_exited_unexpectedly() -> None:
     with tercet.LocalCluster(members=1) as cluster:
         process = cluster._processes.processes["n1"]

@@ -38,7 +38,7 @@ def python_blocks(name: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
 
 
-@pytest.mark.parametrize("examples", [3, nightly(30)])
+@pytest.mark.parametrize("examples", [2, nightly(30)])
 def test_strategies_example_of_the_guide_passes(examples: int) -> None:
     block = next(block for block in python_blocks("docs/campaigns.md") if "def test_linearizable" in block)
     assert block in (ROOT / "README.md").read_text()
@@ -47,7 +47,9 @@ def test_strategies_example_of_the_guide_passes(examples: int) -> None:
     settings(DEFAULTS, max_examples=examples, derandomize=True, deadline=1)(names["test_linearizable"])()
 
 
-@pytest.mark.parametrize("name", ["test_leader_loses_power", "test_counter_is_linearizable", "TestRevisions"])
+@pytest.mark.parametrize(
+    "name", ["test_leader_loses_power", nightly("test_counter_is_linearizable"), "TestRevisions"]
+)
 def test_guide_example_passes(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / f"guide_{name}.py"
     blocks = python_blocks("docs/campaigns.md") + python_blocks("docs/histories.md")
@@ -60,6 +62,7 @@ def test_guide_example_passes(name: str, tmp_path: Path, monkeypatch: pytest.Mon
     (test().runTest if isinstance(test, type) else test)()
 
 
+@pytest.mark.nightly
 def test_guide_shows_lines_of_the_report_for_its_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     def masked(text: str) -> str:
         return " ".join(re.sub(r"\d+|follower|leader", "#", text).split())
@@ -188,6 +191,7 @@ def test_examples_differ_and_have_the_readme_stack_and_the_faults_of_a_campaign(
     assert len(kinds.intersection(parse_kinds("all"))) > 0.7 * len(parse_kinds("all"))
 
 
+@pytest.mark.nightly
 def test_zoo_counts_the_runs_until_the_first_failure_or_the_limit() -> None:
     assert search_hypothesis("ack-before-fsync", 1, cpu_seconds=300).violation
     missed = search_hypothesis("asyncio-cancels-once", 1, cpu_seconds=0.001)

@@ -10,7 +10,7 @@ from tercet.jepsen_like.workloads.fixed_rate.driver import BACKLOG_SECONDS_MAX
 from tercet.jepsen_like.workloads.fixed_rate.kinds import LOAD_KINDS
 from tercet.sim.faults.knobs import KNOBS
 
-from tests.support.plugins.tiers import costly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 
 OUTAGE = "kill@1500+3500:n1,kill@1500+3500:n2,kill@1500+3500:n3"
 
@@ -27,7 +27,8 @@ def valid_samples(plan: Plan) -> list[Sample]:
     return samples
 
 
-@pytest.mark.parametrize("kind", costly_except(tuple(LOAD_KINDS), {"hot-key"}))
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", nightly_except(LOAD_KINDS, {"commands", "hot-key"}))
 def test_load_recovers_from_the_backlog_of_an_outage(kind: str) -> None:
     samples = valid_samples(plan_of(kind, has_auth=True, schedule=OUTAGE))
     assert max(sample.latency for sample in samples) > 2e9
@@ -35,7 +36,7 @@ def test_load_recovers_from_the_backlog_of_an_outage(kind: str) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("is_embedded", [False, True])
+@pytest.mark.parametrize("is_embedded", [False, nightly(True)])
 def test_each_response_counts_once_although_a_silent_member_causes_hedges(is_embedded: bool) -> None:
     silent = "n2" if is_embedded else "n1"  # an embedded client has no hedges, and stops with n1
     plan = plan_of("queries", is_embedded=is_embedded, schedule=f"power-cut@1000+4000:{silent}")
@@ -44,14 +45,14 @@ def test_each_response_counts_once_although_a_silent_member_causes_hedges(is_emb
     assert sum(sample.requests for sample in samples) == pytest.approx(offered, abs=10)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_polls_of_a_subscription_do_not_count_as_the_cost_of_operations() -> None:
     period = last_period(valid_samples(plan_of("events", seconds=0.1)))
     offered = sum(sample.offered for sample in period)
     assert sum(sample.requests for sample in period) == pytest.approx(offered, rel=0.2)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(("mutation", "kind", "violated"), [
     ("backlog-serializes-commands", "commands", "recovery of goodput"),
     ("every-call-logs-in", "keys", "constant cost"),
@@ -63,7 +64,7 @@ def test_planted_bug_is_found_only_with_a_backlog(mutation: str, kind: str, viol
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("host", "is_embedded"), [("c1", False), ("n1", True)])
+@pytest.mark.parametrize(("host", "is_embedded"), [("c1", False), nightly("n1", True)])
 def test_pause_of_the_client_counts_as_latency_and_does_not_lower_the_load(
     host: str, is_embedded: bool
 ) -> None:
@@ -78,14 +79,16 @@ def test_pause_of_the_client_counts_as_latency_and_does_not_lower_the_load(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("fault", ["power-cut@4500+400:n1", "shutdown@4500:n1", "replace@4500:n1"])
+@pytest.mark.parametrize(
+    "fault", ["power-cut@4500+400:n1", nightly("shutdown@4500:n1"), nightly("replace@4500:n1")]
+)
 def test_embedded_load_stops_with_its_member_and_starts_again(fault: str) -> None:
     outcome, record = run_plan(plan_of("hot-lock", is_embedded=True, schedule=fault))
     assert outcome.verdict == "valid", outcome.reason
     assert sum((call.f, call.value) == ("hot-lock", 0) for call in record.history.operations) == 2
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_load_continues_during_a_join_that_outlasts_the_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.sim.run._PAUSE_CLIENTS_SECONDS", 0.0)
     samples = valid_samples(plan_of("hot-key", seconds=1, has_peers=True, schedule="wipe@500+400:n3"))

@@ -9,10 +9,11 @@ from tercet.jepsen_like.campaign.progress import summary_lines
 from tercet.jepsen_like.campaign.runner import Summary
 
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly
 from tests.tools.default_campaign import default_plans
 
 pytestmark = pytest.mark.costly
-stale_batches = pytest.mark.parametrize("mutation", ["stale-batched-gets", "stale-batched-queries"])
+stale_batches = pytest.mark.parametrize("mutation", ["stale-batched-gets", nightly("stale-batched-queries")])
 
 
 def plan_with_fault(seed: int, kind: str, **fields: object) -> Plan:
@@ -50,6 +51,7 @@ def test_stale_batch_on_a_cut_off_member_is_not_linearizable(mutation: str, scan
     assert ("cas-register", "linearizability") in causes
 
 
+@pytest.mark.nightly
 @stale_batches
 def test_default_campaign_finds_a_stale_batch_within_24_seeds(mutation: str) -> None:
     """Most of these runs have no stale result, but a batch without a ReadIndex round."""

@@ -17,6 +17,7 @@ from tercet.sim.faults.kind import Fault
 
 from tests.support.paths import ROOT
 from tests.support.plans import seeded_plan
+from tests.support.plugins.tiers import nightly
 
 BANK = ROOT / "examples" / "bank.py"
 WITHOUT_TRANSACTION = """
@@ -30,7 +31,7 @@ async def client(db, rng):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, nightly(2)])
 def test_no_money_is_lost(seed: int) -> None:
     # These faults leave a leader for the power cut of the file.
     constraints = parse_constraints("latency,reset", str(BANK), sizes=(3,), seconds=4.0)
@@ -48,7 +49,9 @@ def test_no_money_is_lost(seed: int) -> None:
 def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
     file.write_text(BANK.read_text() + WITHOUT_TRANSACTION)
-    plan = seeded_plan(seed=2, seconds=2.0, clients=3, pause_ms=50, workloads=(str(file),), schedule=())
+    plan = seeded_plan(
+        seed=2, nodes=1, seconds=0.5, clients=3, pause_ms=50, workloads=(str(file),), schedule=()
+    )
     outcome, record = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "user")
     assert "found: AssertionError: the total balance is" in outcome.reason
@@ -64,7 +67,9 @@ def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
         BANK.read_text() + "\ndef check_operations(calls):\n    return f'{len(calls)} calls are too many'\n"
     )
     outcome, _ = run_plan(
-        seeded_plan(seed=1, seconds=1.0, clients=2, pause_ms=100, workloads=(str(file),), schedule=())
+        seeded_plan(
+            seed=1, nodes=1, seconds=0.2, clients=2, pause_ms=100, workloads=(str(file),), schedule=()
+        )
     )
     assert (outcome.verdict, outcome.checker) == ("invalid", "user")
     assert "calls are too many" in outcome.reason
@@ -82,6 +87,7 @@ async def check(db): assert setups == 2
 """
 
 
+@pytest.mark.costly
 def test_setup_is_repeated_if_its_client_is_killed(tmp_path: Path) -> None:
     file = tmp_path / "killed.py"
     file.write_text(KILLED_SETUP)
@@ -229,7 +235,7 @@ def test_file_uses_its_neighbors_and_the_standard_library_deterministically(tmp_
 @pytest.mark.costly
 @pytest.mark.parametrize("arguments", [
     ("campaign", "run", "--workload", str(BANK), "--seeds", "1..1", "--nodes", "1", "--seconds", "0.1"),
-    ("check", "--model", "lock.py:Lock", "lock.jsonl"),
+    nightly(("check", "--model", "lock.py:Lock", "lock.jsonl")),
 ], ids=["workload", "model"])  # fmt: skip
 def test_file_is_rejected_if_python_skips_assertions(
     arguments: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,7 @@ from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import seeded_plan
 from tests.support.plugins.seeds import Scan
+from tests.support.plugins.tiers import nightly
 from tests.tools.default_campaign import default_plans
 
 PLAN = seeded_plan(
@@ -37,7 +38,7 @@ def test_run_with_client_faults_is_valid_and_replays() -> None:
     assert second_record.history == record.history
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_coverage_measurement_does_not_change_a_run_with_threads() -> None:
     plan = replace(PLAN, until=0.5)
     outcome, _ = run_plan(plan)
@@ -52,8 +53,8 @@ def test_coverage_measurement_does_not_change_a_run_with_threads() -> None:
     ("mutation", "anomaly"),
     [
         ("asyncio-cancels-once", "still runs 6 s after its eviction"),
-        ("blocking-call-ignores-loss", "still runs 6 s after its eviction"),
-        ("asyncio-timeout-drops-event", "the watch of"),
+        nightly("blocking-call-ignores-loss", "still runs 6 s after its eviction"),
+        nightly("asyncio-timeout-drops-event", "the watch of"),
     ],
 )
 def test_planted_bug_is_found(mutation: str, anomaly: str, scan: Scan) -> None:
@@ -61,7 +62,7 @@ def test_planted_bug_is_found(mutation: str, anomaly: str, scan: Scan) -> None:
     assert any(anomaly in outcome.reason for outcome, _ in map(run_plan, plans))
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutation", ["asyncio-cancels-once", "blocking-call-ignores-loss"])
 def test_partitioned_holder_that_goes_on_violates_mutual_exclusion(
     mutation: str, monkeypatch: pytest.MonkeyPatch, scan: Scan

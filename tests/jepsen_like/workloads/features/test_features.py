@@ -66,7 +66,7 @@ from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import faults_for, seeded_plan
 from tests.support.plugins.seeds import Scan
-from tests.support.plugins.tiers import costly_except
+from tests.support.plugins.tiers import nightly_except
 
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
@@ -228,6 +228,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
+@pytest.mark.costly
 def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -254,7 +255,7 @@ def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("place", ["command", "timer", "upgrade", "item"])
+@pytest.mark.parametrize("place", nightly_except(["command", "timer", "upgrade", "item"], {"command"}))
 def test_user_code_that_keeps_ending_its_member_is_reported(
     place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,7 +294,7 @@ def test_member_that_loops_forever_ends_the_run_with_its_stack(monkeypatch: pyte
 
     monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.0)
     monkeypatch.setattr(Lessor, "detach", spin)
-    outcome, _ = run_workload("leases")
+    outcome, _ = run_workload("leases", nodes=1)
     assert outcome.violations[0].cause() == ("liveness", "bounded step")
     assert "in spin" in outcome.reason
 
@@ -326,7 +327,12 @@ def test_every_feature_has_a_planted_bug() -> None:
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
 
-@pytest.mark.parametrize("feature", costly_except(sorted(BUGS), ["stale-read", "transactions"]))
+#: A sample of the bugs that lose data, give a wrong result or grant access.
+IN_CI = {"stale-read", "transactions", "leases", "permissions"}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("feature", nightly_except(sorted(BUGS), IN_CI))
 def test_feature_workload_finds_its_planted_bug(
     feature: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -395,6 +401,7 @@ def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.Mon
     assert any("must be retained" in one.reason for one in outcomes)
 
 
+@pytest.mark.costly
 def test_v2_watch_works_on_a_single_member() -> None:
     """Requests made during the watch use another connection."""
     outcome, record = run_workload("v2-keys", nodes=1)
@@ -475,7 +482,7 @@ def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pyt
     assert "no ReadIndex round began after it" in outcome.reason
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*_: object) -> None:
         await trio.sleep_forever()
@@ -603,7 +610,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
         assert any(("machine-client", symptom) == one.cause() for run in outcomes for one in run.violations)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues must not take the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessors
@@ -644,7 +651,7 @@ def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) 
     assert not re.search(r"set\(\)|\{'[^']*'[,}]", outcome.reason), "a set's order depends on the hash seed"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -677,7 +684,7 @@ def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     pytest.fail("no watch saw an earlier change")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("feature", ["lock", "queues"])
 def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
@@ -690,7 +697,7 @@ def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     assert any(call.f == f"{feature}.hold" and call.outcome == "ok" for call in record.history.operations)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_killed_client_restarts_as_a_new_process() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
     outcome, record = run_plan(
@@ -708,13 +715,13 @@ def test_killed_client_restarts_as_a_new_process() -> None:
 
 @pytest.mark.costly
 def test_feature_without_checks_makes_the_verdict_unknown() -> None:
-    _, record = run_workload("leases", 0.5)
+    _, record = run_workload("leases", 0.5, nodes=1)
     assert record.verdict.verdict == "valid", record.verdict.reason
     idle = [one for one in record.history.operations if one.f != "leases.checked"]
     assert check_history(msgspec.structs.replace(record.history, operations=tuple(idle))).verdict == "unknown"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_feature_does_not_retry_indeterminate_calls() -> None:
     """A retry could be rejected because of the first attempt, which the model would not predict."""
     schedule = (
@@ -747,7 +754,7 @@ async def test_member_that_stops_is_not_evidence_about_permissions() -> None:
     assert len(feature.recorder.history()) == 2, "a report needs both calls"
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_ttls_workload_stops_changing_keys_after_healing() -> None:
     """Otherwise its final wait can outlast the time that clients have to finish."""
     _, record = run_plan(
@@ -756,7 +763,7 @@ def test_ttls_workload_stops_changing_keys_after_healing() -> None:
     assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 14
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -783,6 +790,7 @@ def test_ttls_workload_finds_expiry_that_ignores_a_refresh(
     assert any("/race expired" in run_workload("ttls", seed=seed)[0].reason for seed in scan(range(3, 13)))
 
 
+@pytest.mark.costly
 def test_members_workload_removes_the_learner_of_an_iteration_that_timed_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -46,6 +46,7 @@ def test_callers_subscribers_and_row_tasks_of_both_versions_get_prices(
     }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("check", "symptom"),
     [
@@ -61,12 +62,14 @@ def test_missing_check_of_the_version_is_found(
     assert any(symptom in run_rollout(seed).reason for seed in SEEDS)
 
 
+@pytest.mark.nightly
 def test_unconverted_result_of_an_idempotency_key_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     function = "tercet.net.statemachine.calls.idempotency.stored_result_for"
     monkeypatch.setattr(function, lambda active, calls, result, version: result)
     assert any("a caller of version" in run_rollout(seed).reason for seed in SEEDS)
 
 
+@pytest.mark.nightly
 def test_rejection_of_a_command_that_has_run_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     decode_result = state_machines._decode_result
 
