@@ -13,16 +13,22 @@ from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import view_of
 
-from tests.support.plugins.tiers import nightly, nightly_except
+from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.lab.catalog import CATALOG, OTHER_NAME, correct_styles
 
 pytestmark = pytest.mark.costly
 
 HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").read_text())
 PART = {part.name: part for part in PARTS}
+#: ``test_rules.py`` finds a mistake for each rule, so this sample mainly checks the traces.
+IN_CI = {
+    "election needs an extra vote", "commit limited by the end of the log", "removed leader stays",
+    "client IDs become strings in JSON", "entries before the snapshot stored",
+    "read before the no-op is committed",
+}  # fmt: skip
 
 
-@pytest.mark.parametrize("name", nightly_except(CATALOG, list(CATALOG)[::6]))
+@pytest.mark.parametrize("name", nightly_except(CATALOG, IN_CI))
 def test_mistake_is_caught_and_its_schedule_replays(name: str) -> None:
     part, server_class = PART[CATALOG[name].part], CATALOG[name].server_class()
     failure = find_failure(part, server_class)
@@ -67,7 +73,8 @@ def test_failure_names_the_cause(name: str, text: str) -> None:
     assert failure is not None and text in failure.text
 
 
-@pytest.mark.parametrize("pre_vote", [False, nightly(True)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("pre_vote", [False, True])
 @pytest.mark.parametrize(
     ("name", "seed"),
     [
@@ -87,7 +94,7 @@ def test_fixed_scenario_catches_its_mistake_every_time(name: str, seed: int, pre
         assert failure is not None and failure.rule != "exception"
 
 
-@pytest.mark.parametrize("name", nightly_except(correct_styles(), list(correct_styles())[::4]))
+@pytest.mark.parametrize("name", nightly_except(correct_styles(), {"WithPreVote"}))
 def test_correct_style_passes_every_part(name: str) -> None:
     """Each style gets its own seeds, all of them strict. The tool ``lab-matrix`` makes the default runs."""
     styles = correct_styles()

@@ -22,6 +22,7 @@ from tercet.reports.lab.commands import lab
 
 from tests.support.e2e.processes import wait_until
 from tests.support.paths import SUPPORT
+from tests.support.plugins.tiers import nightly
 
 FIGURE_2 = (SUPPORT / "reports/lab/figure2.py").read_text()
 MAIN = "from helpers import Raft as Base\nclass Raft(Base): pass\n"
@@ -135,6 +136,7 @@ def test_misbehaving_submissions_get_results_in_any_order(tmp_path: Path) -> Non
     assert [grades[file]["parts"] for file in again] == [each["parts"] for each in again.values()]
 
 
+@pytest.mark.costly
 def test_parts_after_a_failure_earn_points_and_the_page_is_written(tmp_path: Path) -> None:
     """The server fails only in its first process."""
     marker = tmp_path / "failed"
@@ -159,7 +161,7 @@ def test_brief_check_prints_the_lines_of_the_grader_and_writes_no_file(tmp_path:
     assert set(tmp_path.rglob("*")) == before
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_time_limit_ignores_the_wait_for_a_core(tmp_path: Path) -> None:
     """The submission shares one core with a busy process, at a lower priority."""
     core = min(os.sched_getaffinity(0))
@@ -177,7 +179,7 @@ def test_time_limit_ignores_the_wait_for_a_core(tmp_path: Path) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("stop", [nightly(signal.SIGINT), signal.SIGKILL])
 def test_stopping_the_grader_stops_the_submission(tmp_path: Path, stop: int) -> None:
     pid = tmp_path / "pid"
     source = in_handler(f"os.symlink(str(os.getpid()), {str(pid)!r})", "time.sleep(100)")

@@ -14,6 +14,7 @@ from tercet.reports.lab.commands import lab
 from tercet.sim.model.lab import student_code
 
 from tests.support.paths import SUPPORT
+from tests.support.plugins.tiers import costly, nightly
 from tests.support.reports.lab.catalog import CATALOG, REFERENCE
 
 FIGURE_2 = (SUPPORT / "reports/lab/figure2.py").read_text()
@@ -54,9 +55,9 @@ def test_correct_server_passes_all_parts(tmp_path: Path, monkeypatch: pytest.Mon
     [
         ("figure 8", "A leader is missing a committed entry."),
         ("vote not saved", "in on_request_vote\n    self.send(sender, VoteReply("),
-        ("no sessions", "was executed twice"),
-        ("read without heartbeats", "although before this call began"),
-        ("installed snapshot not saved", "InstallSnapshot with the snapshot at index"),
+        nightly("no sessions", "was executed twice"),
+        nightly("read without heartbeats", "although before this call began"),
+        nightly("installed snapshot not saved", "InstallSnapshot with the snapshot at index"),
         ("non-members counted", "members: "),
     ],
 )
@@ -71,6 +72,7 @@ def test_mistake_is_shrunk_and_explained(tmp_path: Path, name: str, expected: st
     assert file.with_suffix(".html").stat().st_size > 10_000
 
 
+@pytest.mark.costly
 def test_shrunk_run_is_short_and_includes_printed_output(write: ProgramWriter) -> None:
     """One voter grants its vote to two candidates."""
     file = write(*CATALOG["two votes in a term"].edits)
@@ -82,6 +84,7 @@ def test_shrunk_run_is_short_and_includes_printed_output(write: ProgramWriter) -
     assert len(result.output.splitlines()) < 40
 
 
+@pytest.mark.costly
 def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: ProgramWriter) -> None:
     """A previously isolated leader receives a rejection and raises before its state changes."""
     result = check(
@@ -115,10 +118,10 @@ def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Program
         ("raise ValueError('\\udc80')", "ValueError"),
         ("input()", "EOFError"),
         ("SEEN.append(self.me)", "a server changed SEEN, which all servers share"),
-        ("globals().update(LEADER=self.me)", "a server changed LEADER"),
-        ("Raft.elections = 1", "a server changed elections"),
-        ("remember(self.me)", "a server changed a default argument of remember"),
-        ("remember_by_name(self.me)", "a server changed a default argument of remember_by_name"),
+        costly("globals().update(LEADER=self.me)", "a server changed LEADER"),
+        costly("Raft.elections = 1", "a server changed elections"),
+        costly("remember(self.me)", "a server changed a default argument of remember"),
+        costly("remember_by_name(self.me)", "a server changed a default argument of remember_by_name"),
     ],
 )
 def test_invalid_server_behavior_is_reported_with_its_line(

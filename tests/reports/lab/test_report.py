@@ -39,6 +39,7 @@ def report(name: str) -> list[str]:
     ]
 
 
+@pytest.mark.costly
 def test_server_applies_an_entry_only_when_on_apply_runs() -> None:
     steps = report(STALE_READ)
     applied = [(step, steps[at + 1]) for at, step in enumerate(steps) if "applies" in step]
@@ -88,6 +89,7 @@ def test_restoring_a_snapshot_is_not_called_an_installation() -> None:
     assert "restores its state machine" in text and "installed" not in text
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "pattern"),
     [

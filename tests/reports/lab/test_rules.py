@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tercet.reports.lab.parts import LENIENT_SEEDS, PARTS, RUNS, find_failure
 
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.lab.catalog import CATALOG
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -150,10 +152,15 @@ def test_every_numbered_rule_has_a_check(docs: Path) -> None:
     assert numbered == [rule for rule, mistakes in RULES.items() if mistakes]
 
 
+def rules_and_mistakes() -> Iterator[object]:
+    """Yield every mistake with its rule. CI runs the first one of each rule."""
+    for rule, mistakes in RULES.items():
+        for position, mistake in enumerate(mistakes):
+            yield nightly(*rule, mistake) if position else (*rule, mistake)
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    ("part", "rule", "mistake"), [(*rule, each) for rule in RULES for each in RULES[rule]]
-)
+@pytest.mark.parametrize(("part", "rule", "mistake"), list(rules_and_mistakes()))
 def test_check_reports_a_violation_in_the_part_of_the_rule(part: int, rule: int, mistake: str) -> None:
     """A mistake can fail several checks, so the search continues after a failure of another one."""
     server_class = CATALOG[mistake].server_class()

@@ -161,6 +161,7 @@ CLAIM = "a quorum, which includes the leader, has now confirmed its leadership"
 DENIAL = "accepts these responses, although no quorum has confirmed its leadership"
 
 
+@pytest.mark.costly
 def test_step_reports_a_quorum_exactly_if_each_group_of_voters_has_a_majority() -> None:
     plays = [*map(play_of, COURSE)]
     for rule in ("joint quorum", "only voters confirm the leader"):

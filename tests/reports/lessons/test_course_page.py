@@ -74,7 +74,7 @@ def walk(page: Browser, size: tuple[int, int], language: str) -> dict[str, dict[
     ("size", "language"),
     [
         (PHONE, "en"),
-        (SMALL_PROJECTOR, "en"),
+        nightly(SMALL_PROJECTOR, "en"),
         (LAPTOP, "zh"),
         nightly(PHONE, "zh"),
         nightly(SMALL_PROJECTOR, "zh"),
@@ -104,7 +104,7 @@ def members_after(trace: Trace, step: int) -> dict[str, int | str]:
     return {trace.name_of(node): "down" if node in conditions.down else term for node, term in terms.items()}
 
 
-@pytest.mark.parametrize("size", [PHONE, SMALL_PROJECTOR], ids=str)
+@pytest.mark.parametrize("size", [PHONE, nightly(SMALL_PROJECTOR)], ids=str)
 def test_every_picture_has_the_members_and_the_client_of_its_run(
     page: Browser, size: tuple[int, int]
 ) -> None:

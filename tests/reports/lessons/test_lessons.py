@@ -39,6 +39,7 @@ def test_list_prints_course_in_order() -> None:
     assert named == [lesson.name for lesson in COURSE]
 
 
+@pytest.mark.costly
 def test_show_prints_lesson_as_text() -> None:
     pages = {
         language: CliRunner().invoke(command, ["show", "election", "--language", language]).output

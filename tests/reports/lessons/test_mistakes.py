@@ -163,6 +163,7 @@ def test_expected_rejection_is_no_mistake() -> None:
     assert len(play_lesson(parse_lesson(ELECTED + stage)).spans) == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("ending", "words"),
     [(b"      heal\n", "stage 1: 'heal' has no effect"), (b"    caption: caf\xe9\n", "this is not UTF-8")],

@@ -23,6 +23,7 @@ from tercet.reports.trace.text import step_phrases
 from tercet.sim.model.harm import HarmKind, Run, replay
 from tercet.sim.model.transcript import fork
 
+from tests.support.plugins.tiers import costly_except, nightly, nightly_except
 from tests.support.reports.phrases import untranslated, view_templates
 from tests.tools.rule_runs.search import find_run
 
@@ -30,6 +31,14 @@ MAX_STEPS = 40
 STALE = "the core or a switch has changed; run: python -m tests.tools generate rule-runs"
 
 each_rule = pytest.mark.parametrize("rule", catalog().rules, ids=lambda rule: rule.name)
+#: For the tests that build the plays of a rule, which takes much longer than a replay.
+each_played_rule = pytest.mark.parametrize(
+    "rule", costly_except(catalog().rules, catalog().rules[::6]), ids=lambda rule: rule.name
+)
+RULES_OF_PROGRESS = [rule for rule in catalog().rules if rule.scope.harm == HarmKind.NO_PROGRESS]
+each_rule_of_progress = pytest.mark.parametrize(
+    "rule", nightly_except(RULES_OF_PROGRESS, RULES_OF_PROGRESS[::4]), ids=lambda rule: rule.name
+)
 
 
 def replay_of(rule: Rule, *, disabled: str, deadline_ticks: int | None = None) -> Run:
@@ -66,22 +75,14 @@ def test_same_events_are_harmless_with_the_rule(rule: Rule) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    "rule",
-    [rule for rule in catalog().rules if rule.scope.harm == HarmKind.NO_PROGRESS],
-    ids=lambda rule: rule.name,
-)
+@each_rule_of_progress
 def test_no_progress_lasts_unless_the_course_calls_it_an_outage(rule: Rule) -> None:
     run = replay_of(rule, disabled=rule.name, deadline_ticks=300)
     assert (run.harm is None) == rule.is_outage
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    "rule",
-    [rule for rule in catalog().rules if rule.scope.harm == HarmKind.NO_PROGRESS],
-    ids=lambda rule: rule.name,
-)
+@each_rule_of_progress
 def test_branch_recovers_only_if_the_course_states_it(rule: Rule) -> None:
     """In a branch, unlike the recorded run, messages take no time."""
     run = replay_of(rule, disabled=rule.name)
@@ -97,7 +98,7 @@ def stops_up_to_mark(play: Play) -> list[int]:
     return [stop for stage in play.stages[1 : marked + 1] for stop in stage.stops]
 
 
-@each_rule
+@each_played_rule
 def test_runs_are_the_same_until_the_marked_step(rule: Rule) -> None:
     broken, broken_trace = rule_play(rule.name, is_enabled=False)
     intact, intact_trace = rule_play(rule.name, is_enabled=True)
@@ -167,7 +168,7 @@ def test_runs_show_their_cause_and_no_false_reason() -> None:
     assert RULES["append/stale-rejection"].sentence not in text_of("retry after rejection")
 
 
-@each_rule
+@each_played_rule
 @pytest.mark.parametrize("is_enabled", [False, True], ids=["without", "with"])
 def test_play_is_short_replays_and_is_translated(rule: Rule, is_enabled: bool) -> None:
     play, _ = rule_play(rule.name, is_enabled=is_enabled)
@@ -206,7 +207,7 @@ def test_verdict_agrees_with_the_responses_that_the_play_shows() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", ["ReadIndex quorum check", "no-op entry"])
+@pytest.mark.parametrize("name", ["ReadIndex quorum check", nightly("no-op entry")])
 def test_search_finds_the_recorded_run_again(name: str) -> None:
     rule = next(rule for rule in catalog().rules if rule.name == name)
     recorded = recorded_runs()[name]
@@ -227,6 +228,7 @@ def test_export_of_one_lesson_embeds_the_runs(tmp_path: Path) -> None:
     assert [rule.name for rule in catalog().rules if f'"name":"{rule.play_name()}"' not in text] == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "rule", [rule for rule in catalog().rules if rule.is_outage], ids=lambda rule: rule.name
 )
@@ -240,6 +242,7 @@ def test_needless_election_happens_only_without_the_rule(rule: Rule) -> None:
         assert ("healthy leader was deposed" in str(play.stages[-1].caption)) == is_deposed
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "rule",
     [rule for rule in catalog().rules if rule.scope.harm != HarmKind.NO_PROGRESS],

@@ -16,6 +16,7 @@ from tercet.reports.player.server import PlayerServer
 
 from tests.support.paths import PYODIDE_DIR
 from tests.support.plugins.software import missing_program
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.board import BOARD, choose, member
 
@@ -49,7 +50,7 @@ def links(page: Browser) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("address", "language"), [("served", "en"), ("exported", "zh")], indirect=["address"]
+    ("address", "language"), [("served", "en"), nightly("exported", "zh")], indirect=["address"]
 )
 def test_write_through_isolated_leader_is_overwritten_after_healing(
     address: str, language: str, tmp_path: Path

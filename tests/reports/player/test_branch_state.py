@@ -29,6 +29,7 @@ from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript, fork
 
 from tests.support.paths import TESTS
+from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.lab.catalog import CATALOG
 from tests.support.reports.player.transcripts import ELECTED, conditions_of, played, trace_of
 from tests.support.sim import load
@@ -90,7 +91,7 @@ def partitions(names: list[str]) -> dict[str, Links]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("lesson", course(), ids=lambda lesson: lesson.name)
+@pytest.mark.parametrize("lesson", nightly_except(course(), course()[1::4]), ids=lambda lesson: lesson.name)
 def test_lesson_branch_respects_drawn_cuts_and_invariants(lesson: Lesson) -> None:
     """Branch at every stop, add each kind of partition in turn, and act like a student."""
     run, rng = play_lesson(lesson), random.Random(lesson.name)
@@ -131,9 +132,11 @@ def scripts() -> Iterator[object]:
     for lesson in course():
         commands = [command.text for stage in lesson.stages for command in stage.do]
         yield pytest.param("\n".join(commands), id=lesson.name)
-    for file in TRANSCRIPTS:
+    for position, file in enumerate(TRANSCRIPTS):
         blocks = [block.partition("----")[0] for block in file.read_text().split("\n\n")]
-        yield pytest.param("\n".join(blocks), id=file.stem)
+        yield pytest.param(
+            "\n".join(blocks), id=file.stem, marks=[pytest.mark.nightly] if position % 5 else []
+        )
 
 
 @pytest.mark.costly
@@ -229,6 +232,7 @@ def test_simulated_partition_is_drawn_and_inherited(kind: str) -> None:
     assert check_branch(branch, at)[-1] == drawn[at]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("kind", "command"), [("kill", "restart n1"), ("pause", "resume n1")])
 def test_stopped_member_takes_no_step_in_a_branch_until_it_continues(kind: str, command: str) -> None:
     trace, at = simulated(kind)

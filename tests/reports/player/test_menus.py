@@ -122,6 +122,7 @@ def fill(page: Browser, field: str, text: str) -> None:
         page.press(character)  # a space must not start the playback
 
 
+@pytest.mark.nightly
 def test_exported_page_adds_a_member_and_starts_from_typed_logs(page: Browser, tmp_path: Path) -> None:
     if not (PYODIDE_DIR / "msgspec.whl").is_file():
         missing_program("needs Pyodide: run python -m tests.tools install")

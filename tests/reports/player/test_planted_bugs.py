@@ -55,6 +55,7 @@ def test_bug_of_another_build_is_reported_at_the_branch(failed_run: Trace) -> No
     assert "does not replay" in response.problem
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("search", ["--random --seed 0", "--exhaustive --terms 1 --entries 0"])
 def test_counterexample_of_the_model_checker_can_be_branched(search: str, tmp_path: Path) -> None:
     path = tmp_path / "run.trace"
@@ -74,6 +75,7 @@ def core_attributes() -> dict[tuple[str, str], object]:
     return attributes
 
 
+@pytest.mark.costly
 def test_player_can_plant_every_bug_that_changes_the_core() -> None:
     original = core_attributes()
     for name, mutation in MUTATIONS.items():

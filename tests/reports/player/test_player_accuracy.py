@@ -21,7 +21,7 @@ from tercet.sim.recording.timeline import NoteEvent
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.showing import showing, text_of
 
@@ -56,6 +56,7 @@ def failed_run(fault: str = "") -> tuple[SimulationResult, Trace]:
 # -- the verdict, step numbers and times ----------------------------------------------------------
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("fault", "down", "paused"), [("", 0, 0), ("crash", 1, 0), ("pause", 0, 1)])
 def test_verdict_has_only_the_faults_of_the_run(fault: str, down: int, paused: int) -> None:
     _, trace = failed_run(fault)
@@ -124,7 +125,7 @@ LESSONS = [lesson.name for lesson in course()]
 
 
 @needs_browser
-@pytest.mark.parametrize("name", nightly_except(LESSONS, LESSONS[::4]))
+@pytest.mark.parametrize("name", nightly_except(LESSONS, {"replication", "snapshots", "membership"}))
 def test_each_message_of_a_lesson_can_be_lost(page: Browser, name: str) -> None:
     run = play_lesson(load_lesson(name))
     with showing(page, play_view(run), run.trace):
@@ -133,7 +134,7 @@ def test_each_message_of_a_lesson_can_be_lost(page: Browser, name: str) -> None:
 
 
 @needs_browser
-@pytest.mark.parametrize("fault", ["", "crash", "pause"])
+@pytest.mark.parametrize("fault", [nightly(""), "crash", nightly("pause")])
 def test_each_message_of_a_simulated_test_can_be_lost(page: Browser, fault: str) -> None:
     """Such a trace reports no losses, and ends with messages in flight."""
     _, trace = failed_run(fault)

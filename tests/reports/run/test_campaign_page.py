@@ -92,6 +92,7 @@ def with_plan(outcome: RunResult, **changes: object) -> RunResult:
     return replace(outcome, plan=replace(outcome.plan, **changes))
 
 
+@pytest.mark.costly
 def test_seed_that_cannot_be_repeated_gets_no_report(original: Path, tmp_path: Path) -> None:
     valid = load_campaign(original).outcomes[0]
     with open_journal(tmp_path, {}, range(1, 5)) as journal:

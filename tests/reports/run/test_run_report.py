@@ -34,16 +34,19 @@ from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import TIMEOUT_SECONDS, Browser, needs_browser
 from tests.support.reports.run.story_lines import page_lines, terminal_lines
 
+PHONE = (390, 800)
+DESKTOP = (1440, 900)
 #: Plans with a planted bug that sends progress notifications ahead of earlier events.
 PLANS = [
     seeded_plan(
         seed=seed,
-        clients=5,
+        clients=3,
         pause_ms=1000,
-        seconds=8.0,
+        seconds=2.0,
         faults="scenarios:slow-watchers,compacting",
         workloads=("watch",),
         mutation="premature-progress",
+        fail_fast=True,
     )
     for seed in range(1, 11)
 ]
@@ -63,6 +66,20 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     raise AssertionError("no run failed")
 
 
+@pytest.fixture(scope="module")
+def shared_browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with Browser(tmp_path_factory.mktemp("profile")) as opened:
+        yield opened
+
+
+@pytest.fixture
+def browser(shared_browser: Browser) -> Browser:
+    shared_browser.open("about:blank")
+    shared_browser.emulate(*DESKTOP)
+    return shared_browser
+
+
+@pytest.mark.costly
 def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     page = (run / "report.html").read_text()
     assert "<h1>Watch guarantee violated: " in page
@@ -94,7 +111,7 @@ def test_fault_row_describes_the_kind_and_the_details() -> None:
 
 
 @needs_browser
-def test_latency_chart_contains_every_curve_and_label(tmp_path: Path) -> None:
+def test_latency_chart_contains_every_curve_and_label(browser: Browser, tmp_path: Path) -> None:
     series = {f"auto-compaction.some_long_operation_{number}": Latencies() for number in range(30)}
     for latencies in series.values():
         for seconds in (0.00002, *[0.5] * 500):
@@ -104,13 +121,12 @@ def test_latency_chart_contains_every_curve_and_label(tmp_path: Path) -> None:
         const { x, y, width, height } = one.getBBox(), chart = one.ownerSVGElement.viewBox.baseVal;
         return Math.min(x, y, chart.width - x - width, chart.height - y - height) < 0;
     }).length"""
-    with Browser(tmp_path) as browser:
-        browser.open((tmp_path / "chart.html").as_uri())
-        assert browser.evaluate(outside) == 0
+    browser.open((tmp_path / "chart.html").as_uri())
+    assert browser.evaluate(outside) == 0
 
 
 @needs_browser
-def test_load_plots_show_an_outage_at_its_time(tmp_path: Path) -> None:
+def test_load_plots_show_an_outage_at_its_time(browser: Browser, tmp_path: Path) -> None:
     plan = Plan.of(
         seed=1, nodes=1, workloads=["fixed-rate"], loads={"kinds": ["hot-key"]}, schedule="pause@3000+4000:n1"
     )
@@ -121,10 +137,10 @@ def test_load_plots_show_an_outage_at_its_time(tmp_path: Path) -> None:
         const onScreen = new DOMPoint(fault.x + fraction * fault.width, fault.y + 0.95 * fault.height);
         return curve.isPointInFill(onScreen.matrixTransform(curve.getScreenCTM().inverse()));
     }).map((curve) => curve.classList[0]))"""
-    with Browser(tmp_path, 390, 800) as browser:
-        browser.open(write_report(tmp_path / "run").as_uri())
-        assert browser.evaluate(f"{curves_at}(-0.3)") == ["goodput", "offered", "requests"]
-        assert browser.evaluate(f"{curves_at}(0.6)") == ["offered", "latency"]
+    browser.emulate(*PHONE)
+    browser.open(write_report(tmp_path / "run").as_uri())
+    assert browser.evaluate(f"{curves_at}(-0.3)") == ["goodput", "offered", "requests"]
+    assert browser.evaluate(f"{curves_at}(0.6)") == ["offered", "latency"]
 
 
 def test_log_table_collapses_repeated_messages() -> None:
@@ -185,60 +201,58 @@ def address(run: Path) -> Iterator[str]:
 
 
 @needs_browser
-def test_click_opens_player_at_linked_step(address: str, tmp_path: Path) -> None:
-    with Browser(tmp_path, 390, 800) as browser:
-        browser.open(address)
-        assert browser.evaluate("document.documentElement.scrollWidth") <= 390, "must fit on a phone"
-        for place in (0, -1):
-            wanted = browser.evaluate(
-                f"[...document.querySelectorAll('a[data-step]')].at({place}).dataset.step"
-            )
-            browser.evaluate(f"[...document.querySelectorAll('a[data-step]')].at({place}).click()")
-            shown = "document.querySelector('iframe').contentDocument?.body?.dataset.step"
-            browser.wait(f"{shown} === '{wanted}'")
-        # The player's delayed URL update may run between a navigation and its hashchange event.
-        first = browser.evaluate("document.querySelector('a[data-step]').dataset.step")
-        race = f"location.hash = '{first}'; history.replaceState(null, '', '#{wanted}')"
-        assert first != wanted
-        browser.evaluate(f'document.querySelector("iframe").contentWindow.eval("{race}")')
-        browser.wait(f"{shown} === '{first}'")
-        assert browser.evaluate("problems") == []
+def test_click_opens_player_at_linked_step(browser: Browser, address: str) -> None:
+    browser.emulate(*PHONE)
+    browser.open(address)
+    assert browser.evaluate("document.documentElement.scrollWidth") <= 390, "must fit on a phone"
+    for place in (0, -1):
+        wanted = browser.evaluate(f"[...document.querySelectorAll('a[data-step]')].at({place}).dataset.step")
+        browser.evaluate(f"[...document.querySelectorAll('a[data-step]')].at({place}).click()")
+        shown = "document.querySelector('iframe').contentDocument?.body?.dataset.step"
+        browser.wait(f"{shown} === '{wanted}'")
+    # The player's delayed URL update may run between a navigation and its hashchange event.
+    first = browser.evaluate("document.querySelector('a[data-step]').dataset.step")
+    race = f"location.hash = '{first}'; history.replaceState(null, '', '#{wanted}')"
+    assert first != wanted
+    browser.evaluate(f'document.querySelector("iframe").contentWindow.eval("{race}")')
+    browser.wait(f"{shown} === '{first}'")
+    assert browser.evaluate("problems") == []
 
 
 @needs_browser
-def test_object_opens_its_story_and_the_back_button_returns(address: str, tmp_path: Path) -> None:
+def test_object_opens_its_story_and_the_back_button_returns(browser: Browser, address: str) -> None:
     shown = "[...document.querySelectorAll('.story')].filter((story) => story.offsetHeight).map((s) => s.id)"
-    with Browser(tmp_path, 390, 800) as browser:
-        browser.open(address)
-        assert browser.evaluate(shown) == ["story"]
-        browser.evaluate("document.querySelector('#story span a').focus()")
-        anchor = browser.evaluate("document.activeElement.hash.slice(1)")
-        browser.press("Enter")
-        browser.wait(f"{shown}.join() === '{anchor}'")
-        assert browser.evaluate("document.activeElement.id") == anchor
-        assert not browser.evaluate("document.getElementById('player').open")
-        browser.evaluate("history.back()")
-        browser.wait(f"{shown}.join() === 'story'")
-        browser.evaluate("document.querySelector('#story li').click()")
-        assert browser.evaluate("document.getElementById('player').open")
-        browser.wait("document.querySelector('iframe').contentDocument?.body?.dataset.step")
-        assert browser.evaluate("document.activeElement.matches('iframe')")  # so that the player's keys work
-        browser.press("Escape")
-        browser.wait("!document.getElementById('player').open")
+    browser.emulate(*PHONE)
+    browser.open(address)
+    assert browser.evaluate(shown) == ["story"]
+    browser.evaluate("document.querySelector('#story span a').focus()")
+    anchor = browser.evaluate("document.activeElement.hash.slice(1)")
+    browser.press("Enter")
+    browser.wait(f"{shown}.join() === '{anchor}'")
+    assert browser.evaluate("document.activeElement.id") == anchor
+    assert not browser.evaluate("document.getElementById('player').open")
+    browser.evaluate("history.back()")
+    browser.wait(f"{shown}.join() === 'story'")
+    browser.evaluate("document.querySelector('#story li').click()")
+    assert browser.evaluate("document.getElementById('player').open")
+    browser.wait("document.querySelector('iframe').contentDocument?.body?.dataset.step")
+    assert browser.evaluate("document.activeElement.matches('iframe')")  # so that the player's keys work
+    browser.press("Escape")
+    browser.wait("!document.getElementById('player').open")
 
 
 @needs_browser
-def test_player_gets_the_keys_in_a_report_that_is_opened_as_a_file(run: Path, tmp_path: Path) -> None:
-    with Browser(tmp_path) as browser:
-        browser.open((run / "report.html").as_uri())
-        browser.evaluate("document.querySelector('#story li').click()")
-        browser.wait("document.querySelector('iframe').contentDocument === null")  # it has another origin
-        end = time.monotonic() + TIMEOUT_SECONDS
-        while browser.evaluate("document.getElementById('player').open"):
-            assert time.monotonic() < end, "Escape does not reach the player"
-            browser.press("Escape")  # the page cannot see when the player has started
+def test_player_gets_the_keys_in_a_report_that_is_opened_as_a_file(browser: Browser, run: Path) -> None:
+    browser.open((run / "report.html").as_uri())
+    browser.evaluate("document.querySelector('#story li').click()")
+    browser.wait("document.querySelector('iframe').contentDocument === null")  # it has another origin
+    end = time.monotonic() + TIMEOUT_SECONDS
+    while browser.evaluate("document.getElementById('player').open"):
+        assert time.monotonic() < end, "Escape does not reach the player"
+        browser.press("Escape")  # the page cannot see when the player has started
 
 
+@pytest.mark.costly
 def test_line_of_a_member_links_to_its_own_step(run: Path) -> None:
     stored = load_run(run)
     trace = read_trace(stored.trace)
@@ -291,6 +305,7 @@ def test_hypothetical_failure_is_labeled_and_its_steps_are_in_the_player(
     assert labels == ({"hypothetical: {0}"} if outcome.checker == "invariants" else set())
 
 
+@pytest.mark.costly
 def test_report_leads_with_one_short_sentence(run: Path) -> None:
     stored = load_run(run)
     violations = [Violation("crash", "uncaught Error", "word " * 200), Violation("driver", "rule", "second")]
@@ -301,6 +316,7 @@ def test_report_leads_with_one_short_sentence(run: Path) -> None:
     assert "word " * 199 in page.partition("<details>")[2] and "Rule: second." in page
 
 
+@pytest.mark.costly
 def test_panic_is_quoted_at_the_top_and_in_the_story(run: Path) -> None:
     stored = load_run(run)
     panic = PanicEvent(at=0.0, host="n2", text="panic: <nil>\n  at main.run (main.go:34)")

@@ -6,6 +6,7 @@ import pytest
 
 from tercet.sim.recording.timeline import MessageEvent, MessageReadEvent, StateChange, StateEvent
 
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import needs_browser
 from tests.support.reports.pointing_browser import PointingBrowser
 from tests.support.reports.run.sequence_runs import disturbed_run, long_run, page_of, result_of
@@ -118,7 +119,7 @@ def test_each_kind_of_message_has_its_arrow(page, disturbed):
         assert page.evaluate("document.querySelector('.flight.current .path').getTotalLength()") > 20
 
 
-@pytest.mark.parametrize("width", [360, 768, 1400])
+@pytest.mark.parametrize("width", [360, nightly(768), 1400])
 def test_no_label_overlaps_an_arrow_with_ten_hosts(page, disturbed, width):
     page.show(disturbed, width)
     assert len(page.texts("#lane-names b")) == 10
@@ -216,6 +217,7 @@ def test_contents_and_names_stay_text(page, tmp_path):
     assert page.texts("h2")[-1] == "Reproduce"
 
 
+@pytest.mark.nightly
 def test_every_step_of_a_long_run_is_reachable(page, tmp_path):
     file = write_page(tmp_path, long_run(messages=50_000))
     assert file.stat().st_size < 6e6

@@ -303,7 +303,7 @@ def lesson_traces() -> list[Trace]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("rule", nightly_except(WITHOUT, list(WITHOUT)[::4]))
+@pytest.mark.parametrize("rule", nightly_except(WITHOUT, list(WITHOUT)[::10]))
 def test_narration_of_random_branches_without_a_rule(rule: str, lesson_traces: list[Trace]) -> None:
     rng = random.Random(rule)
     for trace in rng.sample(lesson_traces, 2):
@@ -354,6 +354,7 @@ def test_decisive_step_is_narrated(commands: str, text: str) -> None:
     assert any(text in line for line in lines_of(trace))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("language", "texts"),
     [
