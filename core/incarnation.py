@@ -49,7 +49,9 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True):
     def recovered(self, new_id: int, now: float) -> Incarnation:
         """Return the incarnation that a forced recovery of this one starts at the Unix time ``now``."""
         ancestors = (*self.ancestors, self.id)[-ANCESTORS_MAX:]
-        return Incarnation(new_id, origin=self.origin, ancestors=ancestors, created_at=now)
+        # This one may be dated in the future. Its own predecessors must not look later than its successor.
+        created_at = max(now, self.created_at)
+        return Incarnation(new_id, origin=self.origin, ancestors=ancestors, created_at=created_at)
 
     def after(self, proposed: Incarnation, index: int) -> Incarnation:
         """Return the incarnation after the entry at ``index``. Only a recovery replaces an existing one."""

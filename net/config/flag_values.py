@@ -54,6 +54,8 @@ def read_value(flag: Flag, text: str) -> parser.Value:
         raise ValueError(f"invalid value; write {' or '.join(flag.choices)}")
     if flag.kind is Kind.PATH and text.lower() in (*BOOLEAN_WORDS, "0", "1"):
         raise ValueError(f"this is no switch; write a path such as ./{text}, or omit the setting")
+    if flag.kind is Kind.PATH and text == "-":
+        raise ValueError("this cannot be standard output; write the path of a file, such as ./-")
     return text
 
 

@@ -7,10 +7,18 @@ temporary file, and the reader of a pipe gets nothing that has failed the verifi
 from __future__ import annotations
 
 import os
+import signal
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, redirect_stdout
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+    redirect_stdout,
+    suppress,
+)
 from typing import Final
 
 from .part_file import PartFile, PartFileError, StagedFile, is_pipe_or_device, reason
@@ -100,6 +108,7 @@ def as_regular_file(path: str, directory: str | None = None) -> Iterator[str]:
     with ExitStack() as cleanup:
         try:
             folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".tercet-", dir=directory))
+            cleanup.enter_context(_deleted_on_signal(folder))
             copy_path = os.path.join(folder, "input")
             source = _STANDARD_INPUT if path == DASH else path
             with open(source, "rb", closefd=path != DASH) as pipe, open(copy_path, "wb") as copy:
@@ -107,3 +116,22 @@ def as_regular_file(path: str, directory: str | None = None) -> Iterator[str]:
         except OSError as problem:
             raise PartFileError(f"could not copy {path} to a temporary file: {reason(problem)}") from None
         yield copy_path
+
+
+@contextmanager
+def _deleted_on_signal(folder: str) -> Iterator[None]:
+    """Delete ``folder`` if Ctrl-C or SIGTERM ends the process during the body, which runs no ``finally``."""
+    import shutil
+
+    def delete_and_exit(number: int, _: object) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    with ExitStack() as handlers:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if signal.getsignal(number) is signal.SIG_DFL:
+                with suppress(ValueError):  # only the main thread can set a handler
+                    signal.signal(number, delete_and_exit)
+                    handlers.callback(signal.signal, number, signal.SIG_DFL)
+        yield

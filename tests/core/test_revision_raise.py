@@ -139,8 +139,13 @@ def test_revision_that_is_ahead_of_its_snapshots_time_rises_by_the_time_since() 
     assert target_at(saved_at + 2, 7, saved_at) == target_at(saved_at + 2)
 
 
+def test_slow_clock_of_the_saving_member_does_not_change_the_target() -> None:
+    now = new_year(2027)
+    assert target_at(now, target_at(now - 60), saved_at=now - 86_400) == target_at(now)
+
+
 def test_wrong_clock_neither_lowers_nor_overflows_the_revision() -> None:
-    assert [target_at(now) for now in (-1e30, 1.5, 1e30)] == [0, 1_500_000, TARGET_MAX]
+    assert [target_at(now) for now in (-1e30, 1.5, 1e30)] == [0, 0, TARGET_MAX]
     machine = new_machine()
     put(machine, b"a")
     for target in (-1, 0, 2):

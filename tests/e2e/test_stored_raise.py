@@ -18,8 +18,8 @@ from tests.support.e2e.stored_raise import FLAGS, GENERATION, generation_at
 
 pytestmark = pytest.mark.costly
 
-#: A raised revision is a Unix time in microseconds. This one is in 2001.
-RAISED_MIN = 10**15
+#: Below every raised revision, whether it counts microseconds or ticks.
+RAISED_MIN = 10**12
 
 
 def check_revision(member: Member, db: tercet.SyncClient) -> None:

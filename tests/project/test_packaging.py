@@ -23,6 +23,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tercet.net.cli.ctl import backup
+from tercet.net.common.portable import locked_directory
 from tercet.net.config.access import guard_node
 from tercet.net.config.command_line import parse
 from tercet.net.config.flag_table import FLAGS
@@ -191,7 +192,7 @@ def test_snapshots_from_a_fast_clock_do_not_displace_the_new_one(tmp_path: Path)
 def test_backup_leaves_the_file_of_a_running_one_alone(tmp_path: Path) -> None:
     unfinished = tmp_path / "20200101T000000Z.db.part"
     unfinished.touch()
-    with backup._locked(tmp_path):
+    with locked_directory(str(tmp_path)):
         result = CliRunner().invoke(backup.backup, [str(tmp_path)])
     assert (result.exit_code, unfinished.exists()) == (1, True)
     assert "another backup" in result.output

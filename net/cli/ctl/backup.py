@@ -9,15 +9,14 @@ import shlex
 import shutil
 import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import click
 
-from ...common.portable import limit_own_file_size, lock_if_supported, open_file, require_unix
+from ...common.portable import limit_own_file_size, locked_directory, require_unix
 from ...common.python_command import python_command
 from ...common.secret_variables import has_secret
 from ...config.goflags.parser import Parsed
@@ -60,24 +59,14 @@ def backup(directory: Path) -> None:
     TERCET_SECRET or ETCDCTL_CACERT.
     """
     require_unix()
-    with _locked(directory):
-        _back_up(directory)
-
-
-@contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Keep out a second command, which would delete this one's unfinished file, and use its room."""
-    descriptor = open_file(str(directory), os.O_RDONLY)
     try:
-        try:
-            lock_if_supported(descriptor)
-        except BlockingIOError:
-            raise click.ClickException(
-                f"no snapshot was saved or deleted: another backup into {directory} is still running"
-            ) from None
-        yield
-    finally:
-        os.close(descriptor)
+        # A second command would delete this one's unfinished file, and count on the same room.
+        with locked_directory(str(directory)):
+            _back_up(directory)
+    except BlockingIOError:
+        raise click.ClickException(
+            f"no snapshot was saved or deleted: another backup into {directory} is still running"
+        ) from None
 
 
 def _back_up(directory: Path) -> None:

@@ -49,15 +49,24 @@ def _exported_if_backend(path: str, allow_damaged: bool, directory: str | None) 
         from .data_dir import check_data_format  # lazy: it imports Trio
 
         check_data_format(path)
-    backend_in_directory = DataPaths(path).backend
-    database = backend_in_directory if os.path.isfile(backend_in_directory) else path
-    if not _is_tercet_backend(database):
+    if not is_backend(path):
         yield path
         return
     from .backend_export import exported
 
-    with exported(database, allow_damaged=allow_damaged, directory=directory) as export:
+    with exported(_database_of(path), allow_damaged=allow_damaged, directory=directory) as export:
         yield export
+
+
+def is_backend(path: str) -> bool:
+    """Return whether ``path`` is the backend of a Tercet member, or its data directory."""
+    database = _database_of(path)
+    return os.path.isfile(database) and _is_tercet_backend(database)
+
+
+def _database_of(path: str) -> str:
+    backend_in_directory = DataPaths(path).backend
+    return backend_in_directory if os.path.isfile(backend_in_directory) else path
 
 
 def _reject_unreadable_form(path: str, name: str) -> None:

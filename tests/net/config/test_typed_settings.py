@@ -69,6 +69,7 @@ def test_lists_accept_spaces_newlines_quotes_and_empty_items(source: Source, for
     ("initial-cluster-state", "New", "write existing or new"),
     ("audit-log", "false", "no switch"),
     ("tls-dir", "1", "no switch"),
+    ("trace", "-", "cannot be standard output"),
     ("peer-cert-allowed-cn", ",", "has no items"),  # an empty list would allow every name
     ("peers", " ", "has no items"),
     ("listen-metrics-urls", "http://127.0.0.1:1 http://127.0.0.1:2", "with commas"),

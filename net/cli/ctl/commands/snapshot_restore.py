@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.data_paths import DataPaths
 from tercet.core.errors import CannotApply
 from tercet.core.etcd.bbolt import DamagedDatabase
+from tercet.net.common.portable import locked_directory
 from tercet.net.common.user_input import split_addresses
 from tercet.net.config.urls import check_url, parse_cluster
 from tercet.net.real.client_world import client_world
@@ -67,6 +69,13 @@ def _restore_options(context: Context) -> RestoreOptions:
     )
 
 
+def _one_at_a_time(data_dir: str) -> AbstractContextManager[None]:
+    """Wait for another restore into this directory, so that the later one finds it in use."""
+    # The directory itself must not exist before the checks have passed, so lock the nearest one above it.
+    parent = next(filter(os.path.isdir, Path(data_dir).resolve().parents), "/")
+    return locked_directory(str(parent), wait=True)
+
+
 @contextmanager
 def _removed_on_failure(data_dir: str, wal_dir: str) -> Iterator[None]:
     """Remove the directories that a failed restore has created, so that the command can be repeated."""
@@ -84,7 +93,7 @@ async def _restore(path: str, options: RestoreOptions, paths: dict[str, str]) ->
     """Create the data directory from a snapshot file. ``paths`` are the fields of the log lines."""
     log("info", "restoring snapshot", **paths)
     try:
-        with _removed_on_failure(paths["data-dir"], paths["wal-dir"]):
+        with _one_at_a_time(paths["data-dir"]), _removed_on_failure(paths["data-dir"], paths["wal-dir"]):
             await restore_data_dir(client_world("ctl"), path, options)
     except (RestoreError, UnsupportedFormat, CannotApply) as error:
         raise Failure(ERROR, str(error)) from None

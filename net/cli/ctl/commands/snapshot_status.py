@@ -12,7 +12,7 @@ from ..context import Context
 from ..errors import ERROR, Failure
 from ..files import opened, verify_checksum
 from ..output import log
-from ..snapshot_source import as_snapshot
+from ..snapshot_source import as_snapshot, is_backend
 
 if TYPE_CHECKING:
     from tercet.net.statemachine.admin.inspection import Summary
@@ -38,7 +38,7 @@ def status(context: Context) -> None:
         printer.show("db_status", summary, *machines)
         return
     # Scripts parse etcd's standard output. The temporary export of a backend would only name this build.
-    if source.versions.build and path == context.arguments[0]:
+    if source.versions.build and not is_backend(context.arguments[0]):
         log("info", "saved by Tercet", build=source.versions.build, format=source.versions.format)
     printer.show("db_status", summary)
     if machines:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import errno
 import json
 import os
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -29,6 +32,7 @@ from tercet.net.real.part_file import PartFile, PartFileError
 from tercet.net.real.thread_pool import DiskThreads
 
 from tests.support.core.etcd.snapshots import history, save
+from tests.support.e2e.processes import TIMEOUT, UTL, wait_until
 
 
 @pytest.fixture
@@ -204,3 +208,23 @@ def test_second_writer_of_a_path_does_not_damage_the_first_ones_file(here: Path)
     second.close()
     assert (here / "a.db").read_bytes() == b"first half, second half"
     assert not (here / "a.db.part").exists()
+
+
+def test_second_of_two_restores_into_one_directory_finds_it_in_use(
+    here: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (here / "a.db").write_bytes(save(EtcdState(), history(3000)))
+    with ThreadPoolExecutor(2) as threads:
+        runs = [threads.submit(run_program, ETCDUTL, ["snapshot", "restore", "a.db"], {}) for _ in range(2)]
+    assert sorted(run.result() for run in runs) == [0, 1]
+    assert "not empty" in capfd.readouterr().err
+    assert (here / "default.etcd/member/snap/db").exists()
+
+
+@pytest.mark.costly
+def test_terminated_restore_from_a_pipe_leaves_no_copy(here: Path) -> None:
+    with subprocess.Popen([*UTL, "snapshot", "restore", "-"], stdin=subprocess.PIPE) as process:
+        wait_until("the copy has begun", lambda: list(here.glob(".tercet-*/input")))
+        process.terminate()
+        assert process.wait(TIMEOUT) == -signal.SIGTERM
+    assert not list(here.glob(".tercet-*"))

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tercet.core import group
 from tercet.core.group import Group
+from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.mirror.config import mirror_config
 from tercet.net.client.mirror.draft import Draft
 from tercet.net.server.services import machine_table_keys

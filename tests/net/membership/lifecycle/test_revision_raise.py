@@ -182,6 +182,10 @@ async def test_wrong_clock_neither_overflows_nor_lowers_the_revision(site: Deplo
     assert TARGET_MAX < token < TARGET_MAX + 100
     await site.recover(node)
     clock.jump(-1_000_050 * YEAR_NS)
+    await site.start(node)
+    await site.until(lambda: node.error or node.db)
+    assert "before 2026" in str(node.error)
+    clock.jump(50 * YEAR_NS)
     await start(site, node)
     assert token < await next_token(site, node) < token + 100
     assert "the clock has" in site.messages(node)
