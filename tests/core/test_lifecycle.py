@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tercet.core import lifecycle
 from tercet.core.incarnation import Claim, Incarnation
 from tercet.core.lifecycle import (
+    Found,
     NodeReport,
     RequestChange,
     StartOver,
@@ -30,6 +31,11 @@ def running(node: NodeReport, incarnation: int = 1, **fields: object) -> NodeRep
 
 def decide(b: NodeReport, c: NodeReport = C) -> object:
     return decide_empty(A, {"a": A, "b": b, "c": c})
+
+
+def test_only_one_of_the_empty_nodes_founds() -> None:
+    decisions = [decide_empty(own, {"a": A, "b": B, "c": C}) for own in (A, B, C)]
+    assert [type(decision) for decision in decisions] == [Found, Wait, Wait]
 
 
 def test_node_joins_only_if_exactly_one_incarnation_has_a_leader() -> None:

@@ -52,6 +52,7 @@ PATHS = DataPaths("/data", "/wal")
 BOTH = (False, True)
 
 MOVE = Exclusion(OWN, Cause.INCONSISTENT_DATA, "moved", (MemberView(OWN, "n1", (NEW_URL,), (), False),))
+LOSS = replace(MOVE, cause=Cause.MISSING_DATA)  # it lists members too, but is no move
 EXCLUSIONS = (None, MOVE, Exclusion(8, Cause.REMOVED, ""), *(Exclusion(OWN, cause, "") for cause in Cause))
 JOINS = (None, Join(8, Stage.EMPTY), *(Join(OWN, stage) for stage in Stage))
 VOTER = StoredVoter(1, OWN, NO_INCARNATION)
@@ -221,6 +222,8 @@ NO_REPAIR = Exclusion(OWN, Cause.REMOVED, REMOVED, is_no_repair=True)
         (with_identity(join=Join(OWN, Stage.EMPTY)), {}, Restart(LOG)),
         (with_identity(exclusion=Exclusion(OWN, Cause.MISSING_DATA, "")), {}, Restart(LOG)),
         (with_identity(exclusion=Exclusion(8, Cause.REMOVED, "")), {}, Restart(LOG)),
+        (with_identity(exclusion=LOSS), {}, Restart(LOG)),
+        (with_identity(join=Join(8, Stage.EMPTY)), NODE, Restart(LOG)),
         (with_identity(exclusion=MOVE), {}, RepeatDiagnosis(MOVE)),
         (with_identity(exclusion=MOVE), {"url": NEW_URL}, Restart(LOG)),
         (with_identity(exclusion=MOVE), NODE, Restart(LOG)),
@@ -238,6 +241,23 @@ NO_REPAIR = Exclusion(OWN, Cause.REMOVED, REMOVED, is_no_repair=True)
 )
 def test_start_does_no_less_than_the_invariants_allow(stored, flags, decision):
     assert decide_start(stored, Settings(**{"url": URL, **flags})) == decision
+
+
+@pytest.mark.parametrize("flags", [NODE, {"url": NEW_URL}])
+def test_lost_data_stays_excluded_where_a_moved_member_may_start(flags):
+    stored = replace(EMPTY, identity=StoredIdentity(exclusion=LOSS))
+    assert find_exclusion(stored, Settings(**{"url": URL, **flags}), OWN) == LOSS
+
+
+@pytest.mark.parametrize("has_peers", BOTH)
+def test_lost_wal_needs_a_recovery_unless_the_node_can_be_replaced(has_peers):
+    decision = decide_start(replace(EMPTY, has_backend=True), Settings(url=URL, has_peers=has_peers))
+    assert decision.needs_recovery != has_peers
+
+
+def test_node_that_has_moved_its_data_aside_looks_for_a_place_but_does_not_found():
+    decision = decide_start(replace(EMPTY, has_kept_copy=True), Settings(url=URL, **NODE))
+    assert isinstance(decision, FindPlace) and decision.objection
 
 
 @invariant

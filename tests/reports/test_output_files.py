@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from tercet.net.real.launch import TERCET
 from tercet.reports.lab.commands import lab
 from tercet.reports.lessons.commands import lesson
 from tercet.reports.player.commands import trace
+from tercet.sim.common.output_files import OutputKind
 
 
 @pytest.fixture(autouse=True)
@@ -120,4 +122,11 @@ def test_page_behind_a_link_is_not_deleted() -> None:
     Path("server.html").symlink_to("archived.html")
     Path("server.py").touch()
     CliRunner().invoke(lab, ["check", "server.py"])
-    assert Path("archived.html").exists()
+    assert Path("archived.html").exists() and Path("server.html").is_symlink()
+
+
+@pytest.mark.parametrize("name", ["own.html", "pipe"])
+def test_foreign_file_or_pipe_is_not_deleted_as_an_earlier_output(name: str) -> None:
+    os.mkfifo("pipe")
+    OutputKind("an image", b"<svg").remove_earlier(Path(name))
+    assert Path(name).exists()

@@ -153,6 +153,7 @@ def test_damaged_samples_restart_the_timer() -> None:
         ("a=600 b=600 c=1 d=1", [2]),
         ("a=600 b=600 c=600 d=1", [3]),
         ("a=2000 b=1 a=0 c=1", [4]),  # a deletion keeps the old value
+        ("b=1 a=2000 a=1 c=1", [3]),  # an update counts with its new value
     ],
 )
 def test_start_near_the_quota_retains_the_latest_writes(writes: str, compacted: list[int]) -> None:
@@ -172,6 +173,42 @@ def test_start_near_the_quota_retains_the_latest_writes(writes: str, compacted: 
             await world.clock.sleep(1)
             compactor.on_commit()
             await world.clock.sleep(1)
+            nursery.cancel_scope.cancel()
+        return [revision for _, revision in member.compacted]
+
+    assert run_in_world(body) == compacted
+
+
+@pytest.mark.parametrize(
+    ("sizes", "is_leader", "compacted"),
+    [
+        ([7000, 8000, 9000, 10_000], True, [3, 4]),
+        ([7000, 8000, 9000, 10_000], False, []),
+        ([5000, 6000, 7000, 8000], True, []),  # at most half of the quota
+        ([7000, 8000, 9000, 9500, 9999], True, [3]),  # too little growth for a sample
+        ([7000, 8000, 9000, 8100, 9100], True, [3, 4]),  # growth counts from the lowest size
+    ],
+)
+def test_leader_compacts_to_the_previous_sample_above_half_of_the_quota(
+    sizes: list[int], is_leader: bool, compacted: list[int]
+) -> None:
+    """The first size is that of revision 2, and each further one that of the next revision."""
+
+    async def body(world: World) -> list[int]:
+        member = Member(world)
+        set_leading(member.replica, is_leader)
+        store = member.replica.machine.store
+        compactor = Compactor(world, member.replica, "/data", "periodic", HOUR)
+        size = 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compactor.run_near_quota, 16_000, lambda: size)
+            await world.clock.sleep(1)
+            for size in sizes:  # noqa: B007
+                store.revision += 1
+                compactor.on_commit()
+                await world.clock.sleep(1)
+                if member.compacted:
+                    _, store.compacted = member.compacted[-1]
             nursery.cancel_scope.cancel()
         return [revision for _, revision in member.compacted]
 

@@ -77,6 +77,17 @@ async def test_tls_variables_apply_and_failures_are_definite_with_a_cause(
     assert await put(tls_endpoint, **files) == first + 2
 
 
+async def enable_authentication(db: tercet.Client) -> None:
+    """Add the users "root" and "app", both with the password "p". The latter has no role."""
+    for method, request in [
+        ("UserAdd", rpc.AuthUserAddRequest(name="root", password="p")),
+        ("UserAdd", rpc.AuthUserAddRequest(name="app", password="p")),
+        ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),
+        ("AuthEnable", rpc.AuthEnableRequest()),
+    ]:
+        await db._rpc.call(f"/etcdserverpb.Auth/{method}", request, bytes)
+
+
 async def test_client_takes_the_intended_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret = {"TERCET_SECRET": "5e" * 32}
     export = ["--from-secret", "--client=root", f"--out={tmp_path}/certs"]
@@ -100,19 +111,24 @@ async def test_client_takes_the_intended_credentials(tmp_path: Path, monkeypatch
     flags: Any = {"listen_client_urls": f"http://{endpoint}", "listen_peer_urls": [], "bcrypt_cost": 4}
     flags |= {"data_dir": tmp_path / "n1", "secret": secret["TERCET_SECRET"], "timeout": TIMEOUT}
     async with tercet.member("n1", **flags) as db:
-        for method, request in [
-            ("UserAdd", rpc.AuthUserAddRequest(name="root", password="p")),
-            ("UserAdd", rpc.AuthUserAddRequest(name="app", password="p")),
-            ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),
-            ("AuthEnable", rpc.AuthEnableRequest()),
-        ]:
-            await db._rpc.call(f"/etcdserverpb.Auth/{method}", request, bytes)
+        await enable_authentication(db)
         for variables, options, error in cases:
             with monkeypatch.context() as patch:
                 for name, value in variables.items():
                     patch.setenv(name, value)
                 with pytest.raises(tercet.Rejected, match=error) if error else nullcontext():
                     await put(endpoint, **options)
+
+
+async def test_embedded_client_with_a_secret_is_root_only_without_a_user(tmp_path: Path) -> None:
+    flags: Any = {"listen_client_urls": [], "listen_peer_urls": [], "bcrypt_cost": 4}
+    flags |= {"data_dir": tmp_path / "n1", "secret": "5e" * 32, "timeout": TIMEOUT}
+    async with tercet.member("n1", **flags) as db:
+        await enable_authentication(db)
+        await db.put("a", "1")
+    async with tercet.member("n1", user="app", **flags) as db:
+        with pytest.raises(tercet.Rejected, match="permission denied"):
+            await db.put("a", "2")
 
 
 @pytest.mark.parametrize(
@@ -123,6 +139,18 @@ def test_no_credential_overrides_another_silently(first: str, second: str) -> No
     values: dict[str, Any] = {"secret": "5e" * 32, "insecure_skip_tls_verify": True}
     with pytest.raises(ValueError, match=f"{first}= replaces"):
         tercet.connect(**{name: values.get(name, "path") for name in (first, second)})
+
+
+def test_text_does_not_turn_off_the_verification() -> None:
+    with pytest.raises(TypeError, match="insecure_skip_tls_verify"):
+        tercet.connect("db:2379", insecure_skip_tls_verify="false")  # type: ignore[arg-type]
+
+
+def test_simulation_ignores_the_secret() -> None:
+    async def test(_: tercet.SimulatedWorld) -> None:
+        tercet.connect("db:2379", secret="malformed")
+
+    tercet.SimulatedWorld(1, clients=0).run(test)
 
 
 def test_invalid_settings_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ import hashlib
 import pytest
 
 from tercet.core.etcd.schema import EtcdState
+from tercet.core.rpc_errors import PERMISSION_DENIED, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.snapshot_receiver import Download, SnapshotFailed, SnapshotReceiver
 
@@ -55,3 +56,17 @@ def test_file_is_complete_wherever_the_writes_split_it(chunk_bytes: int) -> None
 def test_unusable_file_is_rejected(data: bytes, confirmed: int | None, problem: str) -> None:
     with pytest.raises(SnapshotFailed, match=problem):
         receive(data, confirmed)
+
+
+@pytest.mark.parametrize(("revision", "blob"), [(0, b""), (REVISION, SNAPSHOT[:100])], ids=["empty", "data"])
+def test_only_a_revision_without_data_is_a_confirmation(revision: int, blob: bytes) -> None:
+    receiver = SnapshotReceiver(MemoryFile(), allow_stale=False, allow_corrupt=False)
+    first = rpc.SnapshotResponse(header=rpc.ResponseHeader(revision=revision), blob=blob)
+    with pytest.raises(SnapshotFailed, match="etcd learner"):
+        receiver.receive(first.SerializeToString())
+
+
+def test_rejected_read_is_not_taken_for_that_of_a_learner() -> None:
+    receiver = SnapshotReceiver(MemoryFile(), allow_stale=False, allow_corrupt=False)
+    with pytest.raises(RpcError), receiver.reading():
+        raise PERMISSION_DENIED.fresh()

@@ -211,6 +211,7 @@ def test_environment_sets_flags_not_on_command_line() -> None:
     environment = {"ETCD_NAME": "n7", "ETCD_ELECTION_TIMEOUT": "2000", "HOME": "/", "ETCD_DATA_DIR": ""}
     config = parse(["--heartbeat-interval=200"], environment).config
     assert (config.name, config.election_timeout_ms, config.data_dir) == ("n7", 2000, "n7.etcd")
+    assert parse(["--data-dir=/data"], {"ETCD_NAME": "n7"}).config.data_dir == "/data"
 
 
 def test_flag_and_its_variable_conflict() -> None:

@@ -41,7 +41,6 @@ def test_standalone_member_compacts_by_size_only_with_peers(
     assert config.auto_compaction_retention == seconds
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("retention", "is_on"), [(None, True), ("1h", True), ("0", False)])
 def test_full_embedded_member_compacts_unless_its_retention_is_zero(retention: Any, is_on: bool) -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
@@ -59,7 +58,6 @@ def test_full_embedded_member_compacts_unless_its_retention_is_zero(retention: A
     tercet.SimulatedWorld(1, clients=0).run(test)
 
 
-@pytest.mark.costly
 def test_embedded_member_compacts_before_it_is_full() -> None:
     async def test(_: tercet.SimulatedWorld) -> None:
         flags: Any = {"heartbeat_interval": 1000, "election_timeout": 5000, "quota_backend_bytes": 1 << 20}
@@ -70,5 +68,18 @@ def test_embedded_member_compacts_before_it_is_full() -> None:
                 await trio.sleep(0.2)
             with pytest.raises(tercet.Rejected, match="compacted"):
                 await db.range(prefix="key", revision=revision)
+
+    tercet.SimulatedWorld(1, clients=0).run(test)
+
+
+def test_member_without_a_quota_keeps_its_history() -> None:
+    async def test(_: tercet.SimulatedWorld) -> None:
+        flags: Any = {"heartbeat_interval": 1000, "election_timeout": 5000, "quota_backend_bytes": -1}
+        async with tercet.member("n1", **flags) as db:
+            revision = await db.put("key", "old")
+            for _put in range(4):
+                await db.put("large", "x" * (32 << 10))
+                await trio.sleep(1)
+            await db.range(prefix="key", revision=revision)
 
     tercet.SimulatedWorld(1, clients=0).run(test)

@@ -106,6 +106,8 @@ def test_lease_summary_contains_only_what_the_user_may_read() -> None:
             await call("auth/role/add", name=user)
             await call("auth/user/grant", user=user, role=user)
         await call("auth/role/grant", name="app", perm={"key": encoded("app/"), "range_end": encoded("app0")})
+        _, _, body = await get(sim, name, "/ui/leases?limit=10")
+        assert json.loads(body)["lease_count"] == 2
         await call("auth/enable")
         login = await call("auth/authenticate", name="app", password="secret")
         authorization = f"Authorization: {login['token']}"

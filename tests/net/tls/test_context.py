@@ -12,6 +12,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
+from tercet.net.common.cache import new_cache
 from tercet.net.real.client_world import client_world
 from tercet.net.real.world import real_world
 from tercet.net.tls.auto import with_certificate
@@ -242,6 +243,19 @@ def test_next_handshake_presents_a_renewed_certificate(
     Path(renewed.key_file).write_bytes(renewed.key)
     assert presented() == "renewed"
     assert not is_member or settings.files.reload() == ""
+
+
+def test_new_client_does_not_trust_a_ca_that_the_system_has_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = client_world("test")
+    server = ServerCredentials(world, TlsSettings("own.crt", "own.key")).context()
+    cache = new_cache()
+    monkeypatch.setenv("SSL_CERT_FILE", "ca.pem")
+    handshake(server, ClientCredentials(world, ClientTls(), cached=cache).context())
+    monkeypatch.setenv("SSL_CERT_FILE", Authority(tmp_path, "next").file)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        handshake(server, ClientCredentials(world, ClientTls(), cached=cache).context())
 
 
 def test_member_whose_files_have_never_passed_reports_why() -> None:

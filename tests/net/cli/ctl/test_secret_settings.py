@@ -8,11 +8,12 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.cli.ctl import connect
 from tercet.net.cli.ctl.command_lookup import all_flags, find
 from tercet.net.cli.ctl.context import Context
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
-from tercet.net.cli.ctl.errors import Failure
+from tercet.net.cli.ctl.errors import BAD_ARGS, Failure
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.config.goflags.parser import parse_flags
 from tercet.net.tls.settings import ClientTls
@@ -87,6 +88,16 @@ def test_plaintext_can_be_declined_without_a_secret(flags, source, destination):
     assert identity(context.destination("copy:2379").tls) == destination
 
 
+@pytest.mark.parametrize("records", ["_etcd-client-ssl.", "_etcd-client."])
+def test_secure_discovery_requires_a_certificate_for_the_domain(records, monkeypatch):
+    """That includes the fallback to ``--endpoints``, after all discovered ones were ignored as plaintext."""
+    found = (("n1.example.test", 2379),)
+    monkeypatch.setattr(connect, "lookup_services", lambda name: found if name.startswith(records) else ())
+    flags = "--discovery-srv=example.test --insecure-discovery"
+    assert mirror(f"{flags}=false", {}).settings().tls == ClientTls(server_name="example.test")
+    assert mirror(f"{flags}=true", {}).settings().tls is None
+
+
 @pytest.mark.parametrize("variable", ["TERCET_SECRET", "TERCET_SECRET_FILE"])
 def test_empty_variable_does_not_select_plaintext(variable):
     with pytest.raises(Failure, match=f"{variable} is empty"):
@@ -105,3 +116,10 @@ async def test_recovery_reaches_the_running_members_with_the_secret(tmp_path, ca
         command = ["recover", str(tmp_path / "copy")]
         assert await trio.to_thread.run_sync(run_program, ETCDUTL, command, {"TERCET_SECRET": SECRET}) == 1
     assert "still has a quorum" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("flag", ["cacert", "cert", "key"])
+def test_recovery_does_not_replace_given_certificates_with_the_secret(flag, tmp_path):
+    """With the wrong credentials, it would take running members for lost ones."""
+    command = ["recover", f"--{flag}={tmp_path}/missing.pem", str(tmp_path)]
+    assert run_program(ETCDUTL, command, {"TERCET_SECRET": SECRET}) == BAD_ARGS
