@@ -121,6 +121,31 @@ async def test_server_that_may_reorder_progress_is_read_again_instead(proxy: Pro
 
 
 @proxied()
+async def test_version_of_each_new_server_is_checked_before_a_request_for_progress(proxy: Proxy) -> None:
+    async with proxy.client() as client:
+        states = observe(client)
+        for value, reads in (("1", "a"), ("2", "abb")):
+            await anext(states)
+            await client.put(b"k/a", value.encode())
+            await client.put(b"other", b"")
+            assert (await anext(states), range_reads(proxy)) == ({"a": value}, reads)
+            proxy.always("Status", overwrite(rpc.StatusResponse(version="3.4.23")))
+            proxy.inject("Range", disconnect)
+            await client.get(b"other")
+            await client.delete(b"k/a")
+
+
+@proxied()
+async def test_events_are_not_compared_with_a_revision_from_another_connection(proxy: Proxy) -> None:
+    async with proxy.client() as client:
+        states = observe(client)
+        await anext(states)
+        await client.put(b"k/a", b"1")
+        proxy.inject("Range", disconnect)
+        assert (await anext(states), range_reads(proxy)) == ({"a": "1"}, "ab")
+
+
+@proxied()
 async def test_watch_of_an_idle_observer_ends_and_resumes_without_a_read(proxy: Proxy) -> None:
     async with proxy.client() as client:
         states = observe(client)

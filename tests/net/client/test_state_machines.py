@@ -60,6 +60,24 @@ def test_call_accepts_methods_names_and_keyword_arguments() -> None:
     with_cluster(test, members=3, options=OPTIONS)
 
 
+def test_failed_command_is_not_sent_again() -> None:
+    runs = []
+
+    class Door(tercet.StateMachine):
+        @tercet.command
+        def enter(self) -> None:
+            runs.append("enter")
+            raise tercet.Rejected("closed")
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            with pytest.raises(tercet.Rejected, match="closed"):
+                await db.call(Door.enter)
+
+    with_cluster(test, options=options(Door))
+    assert runs == ["enter"]
+
+
 class Clicks(Counter):
     """A state machine that inherits its methods."""
 

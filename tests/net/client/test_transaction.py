@@ -69,6 +69,17 @@ async def test_reads_and_commits_agree_with_a_dictionary(proxy: Proxy) -> None:
             assert {row.key: row.value for row in await db.range(prefix="")} == model
 
 
+@proxied()
+async def test_deletion_of_a_prefix_alone_is_committed(proxy: Proxy) -> None:
+    async def clear(txn: tercet.Transaction) -> None:
+        txn.delete(prefix="a")
+
+    async with tercet.Client(proxy.client()) as db:
+        await db.put("ab", "1")
+        await db.transaction(clear)
+        assert await db.get("ab") is None
+
+
 @proxied(max_txn_ops=2)
 async def test_covered_deletions_do_not_count_toward_the_limit(proxy: Proxy) -> None:
     async def replace(txn: tercet.Transaction) -> None:

@@ -202,7 +202,6 @@ def test_closed_client_ends_its_mirror():
     run(test)
 
 
-@pytest.mark.costly
 @tercet.simulate(members=1, clients=1, machines=[Flags], faults="none", seeds=1)
 async def test_only_the_first_read_of_a_blocking_mirror_waits_in_an_outage(world):
     def program():

@@ -63,6 +63,7 @@ def test_keys_outside_the_prefix_are_not_reported_as_missing():
             state = users.current()
         assert list(state) == list(state.keys(start=("a",), stop=("c",))) == [("b", 0)]
         assert ("b", 1) not in state
+        assert state.get("odd", 7) == 7  # no table of this type has such a key
         reads = [
             lambda: state.get(("a", 0)),
             lambda: ("c", 0) in state,
@@ -129,6 +130,15 @@ def test_changes_arrive_without_a_confirmation_and_a_slow_reader_skips_states():
             await db.call(Flags.delete, "a", 0)
             await users.latest()
             assert (await anext(changes))[1] == [("a", 0), ("c", 5)]
+
+    run(test)
+
+
+def test_first_change_of_an_empty_mirror_is_its_empty_state():
+    async def test(env, db):
+        async with db.mirror(Flags.users, prefix=("c",)) as users:
+            with trio.fail_after(1):
+                assert await anext(users.changes()) == ({}, [])
 
     run(test)
 

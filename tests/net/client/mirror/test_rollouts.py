@@ -13,8 +13,6 @@ import trio
 
 import tercet
 
-pytestmark = pytest.mark.costly
-
 
 class Price(msgspec.Struct, forbid_unknown_fields=True):
     amount: float
@@ -91,6 +89,23 @@ async def test_added_attribute_and_renamed_table_stop_no_mirror(world):
             assert older.current()._codec.value._stored_forms == {}  # or each read would leak its record
 
 
+class Noted(tercet.StateMachine, name="shop"):
+    prices: tercet.Table[str, NotedPrice]
+
+    @tercet.command
+    def put(self, name: str, euros: float) -> None:
+        self.prices[name] = NotedPrice(euros, "new")
+
+
+@on_one_member(Noted)
+async def test_attribute_that_the_table_has_always_had_stops_no_mirror(world):
+    async with tercet.connect() as db:
+        await db.call(Noted.put, "tea", 1.5)
+        async with db.mirror(Shop.prices) as prices:
+            assert prices.current() == {"tea": Price(1.5)}
+
+
+@pytest.mark.costly
 @on_one_member(Shop)
 async def test_default_of_the_deployed_class_is_a_change(world):
     async with tercet.connect() as db:
@@ -102,6 +117,7 @@ async def test_default_of_the_deployed_class_is_a_change(world):
             assert await anext(changes) == ({"tea": OtherDefault(1.5, "none")}, ["tea"])
 
 
+@pytest.mark.costly
 @on_one_member(Shop)
 async def test_no_mirror_crosses_a_conversion(world):
     async with tercet.connect(timeout=2) as db:
@@ -120,6 +136,7 @@ async def test_no_mirror_crosses_a_conversion(world):
             assert older.current(math.inf) == {"tea": Price(1.5)}
 
 
+@pytest.mark.costly
 @on_one_member(Shop)
 async def test_other_key_type_is_not_misread(world):
     async with tercet.connect(timeout=2) as db:
@@ -143,6 +160,7 @@ class MorePaints(tercet.StateMachine, name="paints"):
         self.mixes[key] = value
 
 
+@pytest.mark.costly
 @on_one_member(MorePaints)
 async def test_unknown_enum_member_stops_only_the_reads_that_meet_it(world):
     async with tercet.connect() as db, db.mirror(Paints.mixes) as mixes:

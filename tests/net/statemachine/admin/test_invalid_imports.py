@@ -37,6 +37,7 @@ _INVALID_ROWS: Final = (
     [_Row(group="/subscriptions", key=b"x")],  # lacks its position
     # The leader reads these two groups by itself, when idempotency keys expire.
     [_Row(group="/key-users", key=bytes(16), value=msgpack.encode([2, 2, 1, 0]))],  # ends before it starts
+    [_Row(group="/key-users", key=bytes(16), value=msgpack.encode([0, 0, 0, -1]))],  # a negative size
     [_Row(group="/keys", key=bytes(24))],  # lacks its record
     # The key of an event must be its number, and that of a timer its name. A due time must be finite.
     [_Row(group=EVENTS, key=b"x", value=msgpack.encode(Event(number=1, type="", data="")))],

@@ -205,18 +205,31 @@ def test_parameter_is_found_by_name_before_its_position() -> None:
     assert typed_call(harness, with_parameters(first=OLD).send, OLD.PAID) is None
 
 
+def returning(state: Any, version: int = 1, **members: Any) -> Any:
+    def pay(self: Any, amount: int = 1) -> Any:
+        if amount < 0:
+            raise tercet.Rejected("no refunds")
+        return state.PAID
+
+    pay.__annotations__["return"] = state
+    return release({}, version, pay=tercet.command(pay), **members)
+
+
 def test_stored_result_of_an_idempotency_key_is_not_misread() -> None:
-    def returning(state: Any) -> Any:
-        def pay(self: Any) -> Any:
-            return state.PAID
-
-        pay.__annotations__["return"] = state
-        return release({}, pay=tercet.command(pay))
-
     harness = Harness(returning(OLD))
     assert typed_call(harness, returning(OLD).pay, idempotency_key="a") == 2
     assert typed_call(harness, returning(APPENDED).pay, idempotency_key="a") == 2
     assert REMEDY in typed_call(harness, returning(INSERTED).pay, idempotency_key="a").message
+
+
+def test_stored_outcome_is_returned_if_it_cannot_be_misread() -> None:
+    old = returning(OLD)
+    harness = Harness(old)
+    failure = typed_call(harness, old.pay, -1, idempotency_key="failed")
+    assert typed_call(harness, returning(INSERTED).pay, -1, idempotency_key="failed") == failure
+    assert typed_call(harness, old.pay, idempotency_key="paid") == 2
+    deploy(harness, returning(INSERTED, version=2, convert=RENUMBERING))
+    assert typed_call(harness, old.pay, idempotency_key="paid") == 2
 
 
 def event_types(machine: Any) -> bytes:

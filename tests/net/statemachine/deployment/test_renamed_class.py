@@ -14,7 +14,7 @@ from tercet.net.server.machines.rollout import POLL_SECONDS, Rollout
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import stored_schemas
 
-from tests.support.net.statemachine.operations import rename, send_rows
+from tests.support.net.statemachine.operations import export, importing, rename, send_rows
 from tests.support.plugins.tiers import costly, nightly
 
 
@@ -162,20 +162,51 @@ def test_leader_gives_up_nothing_for_classes_that_create_nothing() -> None:
     after_first_booking(test, members=3)
 
 
-def test_decision_from_outdated_rows_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new leader polls before it has applied the end of its log, which may create a state machine."""
+def test_stored_class_is_upgraded_although_another_is_lacking() -> None:
+    class Newer(Seats, name="seats", version=2):
+        def upgrade(self, version: int) -> None:
+            self.taken += 10
 
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
-        await world.deploy(Car)
-        decide = Rollout._decide
+        await world.deploy(Seats, Bus)
+        assert await db.call(Bus.book) == 1
+        await world.deploy(Newer)
+        assert await db.call(Newer.book) == 12
 
-        def decide_without_rows(rollout: Rollout, *, is_complete: bool) -> None:
-            with monkeypatch.context() as patch:
-                patch.setattr(rollout._replica.machine.custom, "groups", {})
-                decide(rollout, is_complete=is_complete)
+    after_first_booking(test)
 
-        monkeypatch.setattr(Rollout, "_decide", decide_without_rows)
+
+async def poll_with_outdated_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Decide as a new leader that has not applied the end of its log yet."""
+    decide = Rollout._decide
+
+    def decide_without_rows(rollout: Rollout, *, is_complete: bool) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(rollout._replica.machine.custom, "groups", {})
+            decide(rollout, is_complete=is_complete)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Rollout, "_decide", decide_without_rows)
         await trio.sleep(3 * POLL_SECONDS)
+
+
+def test_decision_from_outdated_rows_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        await world.deploy(Car)
+        await poll_with_outdated_rows(monkeypatch)
         assert stored_names(world) == {"seats"}
+
+    after_first_booking(test)
+
+
+def test_decision_from_outdated_rows_does_not_interrupt_an_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
+        first, rows = await export(db, "seats")
+        request = importing(first, "seats", replace=True)
+        assert not (await send_rows(db, request, [])).is_done
+        await poll_with_outdated_rows(monkeypatch)
+        assert stored_names(world) == set()
+        assert (await send_rows(db, request, rows)).is_done
+        assert await db.call(Seats.book) == 2
 
     after_first_booking(test)
