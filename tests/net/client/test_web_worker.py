@@ -179,8 +179,10 @@ async def serve_with_hypercorn(app: Any) -> None:
 
 @pytest.mark.parametrize("serve", [serve_with_uvicorn, serve_with_hypercorn])
 def test_server_of_a_test_returns_without_a_signal(
-    monkeypatch: pytest.MonkeyPatch, serve: Callable[[Any], Awaitable[None]]
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, serve: Callable[[Any], Awaitable[None]]
 ) -> None:
+    # hypercorn's handlers end with its event loop, which then installs the default ones.
+    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM)))
     raise_signal = Mock()
     monkeypatch.setattr(signal, "raise_signal", raise_signal)
     asyncio.run(asyncio.wait_for(serve(application(loses_its_block)), TIMEOUT))
