@@ -129,17 +129,17 @@ def test_warning_begins_after_months_repeats_daily_and_ends_with_a_renewal() -> 
             assert not (await health_after(days=334)).warnings
             for days in (2, 1):
                 health = await health_after(days)
-                assert health.warnings == ("n1 has a certificate that expires on 2028-01-12 at 22:13 UTC.",)
+                assert health.warnings == ("n1 has a certificate that expires on 2027-01-06 at 22:13 UTC.",)
                 assert health.summary.endswith(health.warnings)
                 assert health.state == "healthy"
 
             world.disk.write_atomic("/cert", renewed.certificate)
             health = await health_after(days=0)
             assert health.state == "healthy"
-            assert "2028-01-12 at 22:13 UTC, and has unusable TLS files: tls: private key" in health.summary
+            assert "2027-01-06 at 22:13 UTC, and has unusable TLS files: tls: private key" in health.summary
             world.disk.remove("/cert")
             health = await health_after(days=0)
-            assert "2028-01-12 at 22:13 UTC, and has unusable TLS files: open /cert" in health.summary
+            assert "2027-01-06 at 22:13 UTC, and has unusable TLS files: open /cert" in health.summary
             install(world, renewed, authority)
             assert not (await health_after(days=2)).warnings
             nursery.cancel_scope.cancel()
