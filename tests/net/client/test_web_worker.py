@@ -222,6 +222,8 @@ def test_only_the_process_of_a_server_is_ended(
         assert threads.submit(find).result() is None
 
 
-def test_script_that_awaits_its_server_gets_no_signal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_that_awaits_its_server_gets_no_signal(
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     monkeypatch.setattr(web_server, "_TEST_RUNNERS", frozenset())
-    test_server_of_a_test_returns_without_a_signal(monkeypatch, serve_with_uvicorn)
+    test_server_of_a_test_returns_without_a_signal(monkeypatch, request, serve_with_uvicorn)
