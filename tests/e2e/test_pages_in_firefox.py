@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
+import ssl
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tercet.net.real.launch import TERCET
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import render_page
@@ -65,6 +69,31 @@ def test_console_shows_the_leader_and_edits_a_key(page: Firefox, tmp_path: Path)
         wait_until("the edited value", lambda: stored(member, "color") == b"reddish")
         page.wait(f"{CONTENT} === 'reddish'")
         assert_fits_a_phone_without_errors(page)
+
+
+@pytest.mark.needs("pk12util", "certutil")
+def test_console_opens_under_a_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike Chromium, Firefox rejects a certificate that starts before 1970."""
+    monkeypatch.chdir(tmp_path)
+    program = ["env", f"TERCET_SECRET={'5e' * 32}", *TERCET]
+    output = subprocess.check_output([*program, "certs", "--from-secret", "--client=root", "--browser"])
+    [password] = re.findall(r"password (\w+)", output.decode())
+    Path("profile").mkdir()
+    for command in (
+        "certutil -d sql:profile -N --empty-password",
+        "certutil -d sql:profile -A -n tercet -t C,, -i certs/ca.crt",
+        f"pk12util -d sql:profile -i certs/root.p12 -W {password}",
+    ):
+        subprocess.run(command.split(), check=True)
+    context = ssl.create_default_context(cafile="certs/ca.crt")
+    context.load_cert_chain("certs/root.crt", "certs/root.key")
+    cluster = Cluster(tmp_path, flags=["--enable-ui"], tls=context)
+    [member] = cluster.members
+    member.program = program
+    with cluster, open_firefox(tmp_path / "profile") as page:
+        page.open(f"https://{member.endpoint}/ui")
+        page.wait(f"/leader/i.test({TEXT})")
+        assert page.evaluate("problems") == []
 
 
 def test_lesson_advances_to_its_last_stop(page: Firefox, tmp_path: Path) -> None:

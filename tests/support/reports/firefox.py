@@ -23,6 +23,7 @@ needs_firefox = pytest.mark.needs("firefox-esr")
 _PREFERENCES = {
     "network.dns.disabled": True,  # Firefox must not reach its vendor's services
     "network.proxy.type": 0,
+    "security.default_personal_cert": "Select Automatically",  # a headless browser cannot ask
     "ui.prefersReducedMotion": 1,
     "dom.ipc.processPrelaunch.enabled": False,  # spare processes only take CPU time
 }
