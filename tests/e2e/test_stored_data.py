@@ -15,6 +15,7 @@ import pytest
 import tercet
 from tercet.core import __version__
 from tercet.core.data_format import DATA_FORMAT
+from tercet.core.revision_raise import TICKS
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.statemachine.admin.backup_rows import machine_rows_of
@@ -76,6 +77,12 @@ def test_backup_has_the_rows_that_protect_events_and_timers_in_a_deployment(stor
     assert b"shop/event-types\0Sold" not in rows
     schema = msgspec.msgpack.decode(rows[b"*schemas\0shop"], type=Schema)
     assert schema.stored_events == definition_of(Shop).schema.events
+
+
+@each_stored("backup")
+def test_backup_has_its_time_from_apply_version_12_on(stored: Path) -> None:
+    backup = read_backup(lzma.decompress(stored.read_bytes()))
+    assert (backup.saved_at() > TICKS.start) == (backup.versions.apply >= 12)
 
 
 @pytest.mark.costly
