@@ -63,7 +63,7 @@ class _RegistryModel:
         self.name = self.feature.name()
         self.observer = group.participants[0]
         self.plain_instance = _Instance("10.0.0.1:80", group.participants[1])
-        self.monitored_instance = _Instance("zone/é", group.participants[2])
+        self.monitored_instance = _Instance("dns:/é", group.participants[2])
         self.registry = self.observer.db.registry(self.name)
         self.allowed: dict[str, str] = {}  # the entries that may have been written so far
         self.expected: dict[str, str] = {}  # the entries that must exist eventually
