@@ -16,7 +16,6 @@ from tests.support.docs.console_blocks import run_console_block
 from tests.support.docs.shell import run_page
 from tests.support.e2e.processes import Cluster
 from tests.support.paths import ROOT
-from tests.support.plugins.tiers import nightly_except
 from tests.support.user_pytest import run_pytest
 
 pytestmark = pytest.mark.costly
@@ -68,10 +67,7 @@ def test_page_commands_produce_the_shown_output(page: Path, cluster: Cluster, tm
 
 
 @pytest.mark.needs("curl")
-# ``test_monitor_life.py`` takes the monitor through the same steps in the simulator.
-@pytest.mark.parametrize(
-    "guide", nightly_except(GUIDES, [BOOKING, EXAMPLES / "flags.md"]), ids=lambda path: path.stem
-)
+@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
 def test_guide_takes_real_processes_from_their_start_to_a_restore(guide: Path, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(EXAMPLES)
     run_page(guide.read_text(), tmp_path)

@@ -14,7 +14,7 @@ from monitor import TLS, Monitor, serve
 import tercet
 from tercet.net.client.recipes.spread.table_view import BUCKETS
 
-pytestmark = pytest.mark.costly
+pytestmark = pytest.mark.nightly
 
 
 class MonitorV2(Monitor, name="monitor", version=2):

@@ -84,7 +84,7 @@ def test_local_cluster_gains_a_learner_and_tests_a_backup(tmp_path: Path) -> Non
         run_commands([*functions, *exercises(read_exercises("local_cluster.md"))[""]], shell)
 
 
-@pytest.mark.parametrize("kind", nightly_except(KINDS_OF_CLUSTER, ["embedded", "etcd's flags"]))
+@pytest.mark.parametrize("kind", nightly_except(KINDS_OF_CLUSTER, ["embedded"]))
 def test_backup_is_restored_in_a_running_cluster_with_a_secret(
     kind: str, practice_shell: Shell, tmp_path: Path
 ) -> None:
@@ -126,6 +126,7 @@ def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
     run_page((DOCS / "reference/service-discovery.md").read_text(), tmp_path)
 
 
+@pytest.mark.nightly
 def test_quorum_is_recovered_from_another_survivor_than_in_the_example(practice_shell: Shell) -> None:
     situation = [
         # A linearizable read ensures that the survivor has the key.
@@ -182,6 +183,7 @@ def check_mutual_trust(server: Path, dialer: Path) -> None:
         handshake("root", server_trusts="n1.crt", dialer_trusts="ca.crt")
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("curl")
 def test_hosts_one_step_apart_connect_while_the_ca_is_replaced(practice_shell: Shell, tmp_path: Path) -> None:
     """Open connections would hide a step that locks a host out, so this test makes new ones."""

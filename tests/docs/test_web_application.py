@@ -12,7 +12,6 @@ import pytest
 from tests.support.docs.tutorials import SETTINGS, write_files
 from tests.support.paths import ROOT
 from tests.support.plugins.software import missing_program
-from tests.support.plugins.tiers import nightly
 from tests.support.user_pytest import run_pytest
 
 pytestmark = pytest.mark.costly
@@ -64,8 +63,9 @@ def test_replay_prints_the_report_of_the_guide(directory: Path) -> None:
         assert position >= 0, f"{shown!r} is missing or out of order in:\n{output}"
 
 
+@pytest.mark.nightly
 @needs_postgresql
-@pytest.mark.parametrize("arguments", [nightly(()), ("--tercet-replay", PLAN)], ids=["search", "replay"])
+@pytest.mark.parametrize("arguments", [(), ("--tercet-replay", PLAN)], ids=["search", "replay"])
 def test_fixed_shop_passes(directory: Path, arguments: tuple[str, ...]) -> None:
     output = run_step(directory, 1, DEFAULT_EXAMPLES, *arguments)
     assert "1 passed" in output, output

@@ -110,7 +110,7 @@ def members_of(port: int, token: str = "") -> dict[str, str]:
         return {row.get("name", ""): row["ID"] for row in json.load(response)["members"]}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: int) -> None:
     """Kill a member, then remove it. The next launch starts the remaining members and can replace it."""
     launcher = Launcher(tmp_path, port)

@@ -199,7 +199,7 @@ def run_session(directory: Path, *arguments: str) -> Session:
     return Session(output, (directory / "runs").read_text(), (directory / "phases").read_text())
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_runs_and_shrunk_failure_do_not_depend_on_the_workers(tmp_path: Path) -> None:
     serial = run_session(tmp_path, "-k", "test_same", "--tercet-jobs=1")
     parallel = run_session(tmp_path, "-k", "test_same")

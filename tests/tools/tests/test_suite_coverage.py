@@ -44,7 +44,7 @@ def test_report_has_the_branches_of_a_subprocess_and_of_unused_modules(tmp_path:
     ]
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_tests_of_time_limits_pass_under_coverage(tmp_path: Path) -> None:
     coverage = [sys.executable, "-m", "coverage", "run", f"--data-file={tmp_path / 'data'}"]
     tests = ["tests/net/statemachine/evaluator/test_user_code.py", "tests/sim/host_os/test_limits.py"]
