@@ -9,6 +9,7 @@ import pytest
 from tercet.core import revision_raise
 from tercet.core.apply_version import INITIAL, RAISED_REVISION
 from tercet.core.command import HEADER, Command, encode_command
+from tercet.core.etcd.data_dir import relies_on_clock
 from tercet.core.incarnation import Incarnation
 from tercet.core.machine import Machine
 from tercet.core.members import MemberView
@@ -205,3 +206,10 @@ def test_readers_that_have_pinned_a_revision_continue_across_the_gap() -> None:
     assert store.count(b"", None, 3) == finish(store.count_in_pages(b"", None, 3)) == 2
     assert finish(hashing) == expected_hash
     purge(store)
+
+
+@pytest.mark.parametrize(("members", "bump", "relies"), [(1, 0, True), (3, 0, False), (1, 1000, False)])
+def test_only_a_single_member_without_a_bump_relies_on_the_clock(
+    members: int, bump: int, relies: bool
+) -> None:
+    assert relies_on_clock(members, bump) == relies
