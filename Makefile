@@ -42,7 +42,7 @@ help:
 	@echo "make check          lint and type-check only"
 	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make test           lint, type-check and run the basic tests; installs Debian's etcd and etcdctl"
-	@echo "make test-extended  costly tests, and tests with etcd 3.7, Patroni, a browser and other software"
+	@echo "make test-extended  costly tests, and tests with etcd 3.7, PostgreSQL, a browser and other software"
 	@echo "make test-packages  published packages and database drivers in the simulator"
 	@echo "make test-lowest    test storage, state machines and a restart with the lowest allowed dependencies; about a minute"
 	@echo "make lint-scripts   lint the pages' JavaScript and the GitHub workflow; CI runs this and the four test targets"
