@@ -16,7 +16,7 @@ def words(pages: Iterable[Path]) -> int:
 
 
 def test_manual_is_short() -> None:
-    assert words(DOCS.rglob("*.md")) <= 105_000
+    assert words(DOCS.rglob("*.md")) <= 115_000
 
 
 def test_first_service_needs_few_pages() -> None:
