@@ -26,8 +26,8 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True):
     origin: int | None = 0
     #: The IDs of the incarnations from which it was recovered, oldest first; empty unless it was recovered.
     ancestors: tuple[int, ...] = ()
-    #: Unix seconds, by the clock of the member that proposed it. Until then, the time at which the restored
-    #: snapshot was saved, or 0.
+    #: Unix seconds, by the clock of the member that proposed it, but after the date of a known predecessor.
+    #: Until then, the future date that the restored snapshot records, or 0.
     created_at: float = 0.0
 
     def encode(self) -> bytes:

@@ -93,7 +93,7 @@ class RestoreJob:
             yield bucket, key, value
         if self._is_snapshot:
             origin = int.from_bytes(digest.digest())
-            yield Incarnation(origin=origin, created_at=float(self._source.saved_at())).row()
+            yield Incarnation(origin=origin, created_at=float(self._source.future_date())).row()
         else:
             yield Incarnation(origin=None).row()
         yield self._meta_row()

@@ -58,6 +58,10 @@ CLUSTER_ID = b"tercetCluster="
 #: member has saved the file.
 SAVED_AT = b"tercetSaved="
 
+#: The prefix of an empty bucket whose name ends with the date of the incarnation, in Unix seconds and rounded
+#: up. It is omitted unless that date was in the future when the file was saved.
+FUTURE_DATE = b"tercetDated="
+
 #: The rows of user state machines (``core.machine_rows``); omitted if empty.
 MACHINES = b"tercetMachines"
 

@@ -242,7 +242,7 @@ class Starter:
             claims = await confirm_address(world, config, self._listeners, start.identity, recovered)
         # Only now, because the previous incarnation may have served while this node waited.
         if self._needs_raise(start.identity.member_id, recovered):
-            recovered = await append_raise(world, recovered, config.max_apply_version)
+            recovered = await append_raise(world, config, start.identity.cluster_id, recovered)
         return LoadedMember(config, start, recovered, is_joining, self._ignored_force_reason, claims)
 
     def _needs_raise(self, member_id: int, recovered: RecoveredState) -> bool:

@@ -19,6 +19,7 @@ from tercet.core import incarnation_rule as rule
 from tercet.core.incarnation import Claim, Incarnation, Relation, compare
 from tercet.core.raft import RaftState
 from tercet.core.raft.types import Message, VoteReply, VoteRequest
+from tercet.core.revision_raise import date_after
 
 from ..common.safeguards import Safeguard
 from ..world import World
@@ -86,8 +87,11 @@ class IncarnationGuard:
         if self.claim.is_committed:
             return b""
         world = self._world
-        origin = self.claim.incarnation.origin
-        return Incarnation(new_incarnation_id(world), origin=origin, created_at=world.clock.wall()).encode()
+        own = self.claim.incarnation
+        now = world.clock.wall()
+        # An uncommitted proposal already is dated after the snapshot's incarnation.
+        created_at = max(now, own.created_at) if own.id else date_after(own.created_at, now)
+        return Incarnation(new_incarnation_id(world), origin=own.origin, created_at=created_at).encode()
 
     def check_peer(self, member_id: int, claim: Claim, *, has_leader: bool = False) -> str:
         """Log and return why this member must not be connected to a peer, or return ""."""

@@ -3,65 +3,107 @@
 from __future__ import annotations
 
 import dataclasses
+import math
+from contextlib import closing
+from typing import Final
 
 import msgspec
 
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.errors import Rejected
+from tercet.core.etcd.snapshot import Import
 from tercet.core.incarnation import Incarnation
 from tercet.core.incarnation_rule import claim_of
-from tercet.core.revision_raise import TICKS, clock_problem, raise_entries, scale_for, target_at
+from tercet.core.revision_raise import TICKS, clock_problem, date_after, raise_entries, scale_for, target_at
 
+from ..config.member_config import MemberConfig
 from ..replica.incarnation_guard import new_incarnation_id
 from ..world import World
+from .predecessors import find_predecessors
 from .recovery import RecoveredState
 
-_NOT_RAISING = "not raising the revision"
-_REMEDY = "fencing tokens may repeat: stop the old holders of locks, and reset the tokens that others store"
+_REMEDY: Final = (
+    "fencing tokens may repeat: stop the old holders of locks, and reset the tokens that others store"
+)
+_AHEAD_REMEDY: Final = (
+    "a clock is or was wrong: correct it, and save a new snapshot, because earlier ones lack this revision"
+)
 
 
-async def append_raise(world: World, recovered: RecoveredState, max_apply_version: int) -> RecoveredState:
+async def append_raise(
+    world: World, config: MemberConfig, cluster_id: int, recovered: RecoveredState
+) -> RecoveredState:
     """Make the raise durable in the WAL of the only member, and return the state with the longer log.
 
-    Args:
-        max_apply_version: If the raise needs a newer one, this only logs a warning. 0: no limit.
+    If the raise needs a newer apply version than ``config`` allows, this only logs a warning.
 
     Raises:
-        Rejected: The clock is before 2026, or behind the time of the restored snapshot. Nothing was written.
+        Rejected: The clock is before 2026, or far behind the restored snapshot. Nothing was written.
         StorageFailed: The disk failed. The next start completes the raise.
     """
+    max_apply_version = config.max_apply_version
     machine = recovered.committer.machine
     if max_apply_version and max(max_apply_version, machine.apply_version.active) < RAISED_REVISION:
         reason = f"it needs apply version {RAISED_REVISION}, but --max-apply-version is {max_apply_version}"
-        world.probe.log("warn", _NOT_RAISING, reason=reason, hint=_REMEDY)
+        world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
         return recovered
-    now = world.clock.wall()
-    if now < TICKS.start:  # as on a host without a battery, until it has reached a time server
-        raise Rejected(
-            "this host's clock shows a time before 2026, so fencing tokens could repeat after this restore "
-            "or recovery: correct the clock, and start the node again"
-        )
-    saved_at = 0.0 if machine.incarnation.id else machine.incarnation.created_at
-    if problem := clock_problem(now, saved_at):
-        raise Rejected(problem)
+    predecessors = find_predecessors(world, config.data_dir, cluster_id)
+    saved_at = 0 if machine.incarnation.id else _snapshot_time(world, config.paths.imported_database)
+    now = await _checked_time(world, saved_at)
+
     target = target_at(now, machine.revision, saved_at)
-    scale = scale_for(now, machine.revision)
-    if target > machine.revision:
-        world.probe.log("info", "raising the revision after a restore or a recovery", revision=target)
-    if scale.revision_at(now) <= machine.revision:
-        reason = f"the clock has {scale.revision_at(now)} ticks, but the data has revision {machine.revision}"
-        message = "the revision is ahead of the clock" if target > machine.revision else _NOT_RAISING
-        world.probe.log("warn", message, reason=reason, hint=_REMEDY)
+    source = config.data_dir
+    for predecessor in predecessors:
+        above_predecessor = target_at(now, predecessor.revision(machine.revision), saved_at=0)
+        if above_predecessor > target:
+            target = above_predecessor
+            source = predecessor.data_dir
+    world.probe.log("info", "raising the revision after a restore or a recovery", revision=target)
+    scale = scale_for(now, target)
+    is_ahead = target > scale.revision_at(now)
+    if is_ahead:
+        reason = f"the clock has {scale.revision_at(now)} ticks, but the data in {source} needs {target}"
+        world.probe.log("warn", "the revision is ahead of the clock", reason=reason, hint=_AHEAD_REMEDY)
 
     state = recovered.state
     incarnation = recovered.claim.incarnation
     proposal = None
     if not incarnation.id:
-        # Clients follow only a later incarnation. If the previous one has started with a fast clock, the
-        # revision is ahead by as much.
-        created_at = max(now, scale.time_of(max(target, machine.revision + 1)))
+        dates = [incarnation.created_at]
+        dates += [one.incarnation.created_at for one in predecessors if one.incarnation.created_at >= now]
+        if is_ahead:  # a fast clock has dated the incarnation that has raised the revision
+            dates.append(scale.time_of(target))
+        created_at = date_after(max(dates), now)
         proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=created_at)
     entries = raise_entries(state.log, state.config.node_id, proposal, target)
     await recovered.storage.append(None, entries)
     state = msgspec.structs.replace(state, log=state.log.append(entries), persisted_index=entries[-1].index)
     return dataclasses.replace(recovered, state=state, claim=claim_of(state, machine.incarnation))
+
+
+def _snapshot_time(world: World, path: str) -> int:
+    """Return the Unix time at which the imported database was saved; 0 if it has none, or was deleted."""
+    if not world.disk.exists(path):
+        return 0
+    with closing(world.disk.open(path, read_only=True)) as file:
+        return Import(file.read_at, file.size()).saved_at()
+
+
+async def _checked_time(world: World, saved_at: int) -> float:
+    """Return the Unix time, once it is after ``saved_at``. Raises ``Rejected`` if that would take long."""
+    now = world.clock.wall()
+    if now < saved_at and not clock_problem(now, saved_at):
+        # A raise to the snapshot's time would give two restores within these seconds the same revision.
+        seconds = math.ceil(saved_at - now)
+        reason = f"this host's clock is {seconds} s behind the time at which the snapshot was saved"
+        world.probe.log("warn", "waiting for the clock", reason=reason)
+        await world.clock.sleep(seconds)
+        now = max(world.clock.wall(), saved_at)  # the clock may have been set back meanwhile
+    if now < TICKS.start:  # as on a host without a battery, until it has reached a time server
+        raise Rejected(
+            "this host's clock shows a time before 2026, so fencing tokens could repeat after this restore "
+            "or recovery: correct the clock, and start the node again"
+        )
+    if problem := clock_problem(now, saved_at):
+        raise Rejected(problem)
+    return now

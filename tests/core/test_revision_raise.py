@@ -18,7 +18,14 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.raft.log import Log, empty_log
 from tercet.core.raft.types import Entry, EntryKind
-from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, is_raise_due, raise_entries
+from tercet.core.revision_raise import (
+    ROUNDED_MIN,
+    TARGET_MAX,
+    UNSEEN_CHANGES_MAX,
+    date_after,
+    is_raise_due,
+    raise_entries,
+)
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -140,13 +147,24 @@ def test_revision_that_is_ahead_of_its_snapshots_time_rises_by_the_time_since() 
     assert target_at(saved_at + 2, 7, saved_at) == target_at(saved_at + 2)
 
 
+def test_date_follows_a_future_one_and_keeps_rising_with_the_clock() -> None:
+    now = new_year(2027)
+    future = now + 3600
+    assert future < date_after(future, now) < date_after(future, now + 1) < date_after(future, future + 1)
+    assert date_after(future, now) < future + 60
+    assert date_after(future, 0) > future
+    assert date_after(future, future + 60) == future + 60
+    assert date_after(0, 0) == 0
+
+
 def test_slow_clock_of_the_saving_member_does_not_change_the_target() -> None:
     now = new_year(2027)
     assert target_at(now, target_at(now - 60), saved_at=now - 86_400) == target_at(now)
 
 
 def test_wrong_clock_neither_lowers_nor_overflows_the_revision() -> None:
-    assert [target_at(now) for now in (-1e30, 1.5, 1e30)] == [0, 0, TARGET_MAX]
+    assert target_at(-1e30) == target_at(1.5) == 1 + UNSEEN_CHANGES_MAX
+    assert target_at(1e30) == target_at(1.5, TARGET_MAX) == TARGET_MAX
     machine = new_machine()
     put(machine, b"a")
     for target in (-1, 0, 2):

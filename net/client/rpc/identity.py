@@ -73,7 +73,8 @@ class ClusterIdentity:
         if incarnation.id in self.former_ids or relation is not Relation.SUCCESSOR:
             raise OtherCluster(
                 f"incarnation {incarnation.id:x} instead of {self.incarnation.id:x}, and not a later "
-                "recovery or restore; to use its data, create a new client or restart the program"
+                "recovery or restore, so it may issue lower fencing tokens; to use its data, create a new "
+                "client or restart the program"
             )
         return True
 

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from dataclasses import replace
+
 import pytest
 
 from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.etcd.data_dir import LOG_NAME
-from tercet.core.etcd.schema import CLUSTER_ID, EtcdState, StoredMember, encode_state
+from tercet.core.etcd.schema import CLUSTER_ID, SAVED_AT, EtcdState, StoredMember, encode_state
 from tercet.core.etcd.snapshot import Export
 from tercet.core.etcd.wal import read_log
 from tercet.core.incarnation import Incarnation
+from tercet.core.repair import StoredVoter
+from tercet.core.revision_raise import MICROSECONDS, ROUNDED_MIN, TICKS
+from tercet.net.config.data_directory import DataDirectory
+from tercet.net.config.side_files import REVISION_SAMPLES, VOTER
+from tercet.net.startup.predecessors import Predecessor, find_predecessors
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 from tercet.net.startup.revision_raise import append_raise
 
 from tests.support.net.startup.bench import CLUSTER, ELSEWHERE, FLAGS, MEMBERS, URLS, on_bench
 
 
-def save_backup(disk, *, has_cluster_id=True):
+def save_backup(disk, *, has_cluster_id=True, saved_at=0):
     state = EtcdState(members=tuple(StoredMember(id=one.id, peer_urls=one.peer_urls) for one in MEMBERS))
     buckets = list(encode_state(state, lambda: iter(())))
+    buckets.append((SAVED_AT + b"%d" % saved_at, lambda: iter(())))
     if has_cluster_id:
         buckets.append((CLUSTER_ID + b"%016x" % CLUSTER, lambda: iter(())))
     export = Export(sorted(buckets))
@@ -84,5 +93,63 @@ async def test_only_a_limit_below_an_inactive_apply_version_prevents_the_raise(
     await bench.store(MEMBERS[:1], Incarnation(id=7, origin=5))
     recovered = (await bench.load(**FLAGS)).recovered
     recovered.committer.machine.apply_version.adopt(active, "the test")
-    raised = await append_raise(bench.world, recovered, limit)
+    raised = await append_raise(
+        bench.world, replace(bench.config, max_apply_version=limit), CLUSTER, recovered
+    )
     assert (raised.state.log.last_index > recovered.state.log.last_index) == is_raised
+
+
+@pytest.mark.parametrize(
+    ("has_cluster_id", "url", "seconds_behind", "is_rejected"),
+    [(True, URLS["a"], 60, True), (True, URLS["a"], 5, False), (True, ELSEWHERE, 60, False),
+     (False, URLS["a"], 60, False)],
+)  # fmt: skip
+@on_bench
+async def test_slow_clock_stops_only_the_restore_of_a_node_in_its_clusters_place(
+    bench, has_cluster_id, url, seconds_behind, is_rejected
+):
+    save_backup(bench.disk, has_cluster_id=has_cluster_id, saved_at=bench.world.clock.wall() + seconds_behind)
+    options = RestoreOptions(
+        name="a", data_dir="/data", initial_cluster={"a": (url,)}, initial_advertise_peer_urls=(url,)
+    )
+    with pytest.raises(RestoreError, match="correct the clock") if is_rejected else nullcontext():
+        await restore(bench.world, "/backup.db", options)
+    assert bench.disk.exists("/data/member") != is_rejected
+
+
+@on_bench
+async def test_predecessors_are_the_readable_directories_of_the_cluster_beside_the_data(bench):
+    incarnation = Incarnation(id=7, origin=5, created_at=TICKS.start + 1)
+    owners = {"/srv/aside": CLUSTER, "/srv/damaged": CLUSTER, "/srv/other": CLUSTER + 1, "/far": CLUSTER}
+    for path, cluster_id in owners.items():
+        directory = DataDirectory(bench.world, path)
+        bench.disk.make_dirs(directory.member)
+        directory.write(VOTER, StoredVoter(cluster_id, 1, incarnation))
+        directory.write(REVISION_SAMPLES, ((9.0, 30), (1.0, 40)))
+    bench.disk.write_atomic("/srv/damaged/member/revision-samples", b"damaged")
+    bench.disk.write_atomic("/srv/backup.db", b"")
+    bench.disk.make_dirs("/srv/unreadable/member/wal")
+    bench.disk.write_atomic("/srv/unreadable/member/wal/0-0.wal", b"damaged")
+    assert find_predecessors(bench.world, "/srv/data", CLUSTER) == [
+        Predecessor("/srv/aside", incarnation, 40),
+        Predecessor("/srv/damaged", incarnation, 0),
+    ]
+    assert find_predecessors(bench.world, "/missing/data", CLUSTER) == []
+
+
+@pytest.mark.parametrize(
+    ("origin", "ancestors", "sampled", "restored", "expected"),
+    [
+        (0, (), 40, 1, 40),  # a founding raises no revision
+        (5, (), 40, 1, 100_000),
+        (0, (3,), 40, 1, 100_000),
+        (5, (), 100_040, 1, 100_040),
+        (5, (), ROUNDED_MIN, 1, MICROSECONDS.revision_at(TICKS.start + 1)),
+        (5, (), 0, ROUNDED_MIN, MICROSECONDS.revision_at(TICKS.start + 1)),
+    ],
+)
+def test_revision_of_a_predecessor_follows_from_its_sample_and_its_date(
+    origin, ancestors, sampled, restored, expected
+):
+    incarnation = Incarnation(id=7, origin=origin, ancestors=ancestors, created_at=TICKS.start + 1)
+    assert Predecessor("aside", incarnation, sampled).revision(restored) == expected

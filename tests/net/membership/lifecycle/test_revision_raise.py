@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -54,6 +55,13 @@ async def found_alone(site: Deployment, **flags: object) -> Node:
     return node
 
 
+def drop_peers(node: Node) -> None:
+    node.peers = None
+    node.flags |= {"listen_peer_urls": "http://0.0.0.0:2380", "initial_advertise_peer_urls": node.url}
+    node.flags["listen_client_urls"] = "http://0.0.0.0:2379"
+    node.flags["advertise_client_urls"] = f"http://{node.host}:2379"
+
+
 async def next_token(site: Deployment, node: Node) -> int:
     async with site.connect(node) as db, db.lock("door") as held:
         return held.revision
@@ -67,6 +75,13 @@ async def rewind(site: Deployment, node: Node, how: str, backup: bytes) -> None:
         await site.recover(node)
     else:
         node.flags["force_new_cluster"] = True
+
+
+async def restore_beside_old_data(site: Deployment, node: Node, backup: bytes, aside: str) -> None:
+    """Restore as the guide does, which renames the old data directory."""
+    await site.stop(node)
+    await site.world.host(node.host).run(os.rename, "state", aside)
+    await rewind(site, node, "restore", backup)
 
 
 def raise_count(site: Deployment, node: Node) -> int:
@@ -106,10 +121,7 @@ async def test_tokens_rise_across_two_restores_of_one_file(
     (node,) = site.add("a")
     node.flags = {"max_apply_version": version}
     if not has_peers:
-        node.peers = None
-        node.flags |= {"listen_peer_urls": "http://0.0.0.0:2380", "initial_advertise_peer_urls": node.url}
-        node.flags["listen_client_urls"] = "http://0.0.0.0:2379"
-        node.flags["advertise_client_urls"] = f"http://{node.host}:2379"
+        drop_peers(node)
     await start(site, node)
     site.detach_checkers()
     await trio.sleep(1)
@@ -241,6 +253,116 @@ async def test_client_follows_a_restore_after_one_with_a_fast_clock(site: Deploy
             assert await client.get("key") == "first"
             assert await next_token(site, node) > token
     assert await next_token(site, node) < ROUNDED_MIN
+
+
+@pytest.mark.parametrize(("has_peers", "errors_ns"), [
+    (True, (HOUR_NS, 0)), costly(True, (YEAR_NS, 0, 0)), costly(False, (HOUR_NS, 0)),
+])  # fmt: skip
+@on_deployment
+async def test_replaced_data_keeps_clients_and_tokens_across_restores_of_one_file_with_wrong_clocks(
+    site: Deployment, has_peers: bool, errors_ns: tuple[int, ...]
+) -> None:
+    (node,) = site.add("a")
+    if not has_peers:
+        drop_peers(node)
+    await start(site, node)
+    site.detach_checkers()
+    clock = site.world._sim.host(node.host).clock
+    backup = await site.back_up(node)
+    async with site.connect(node) as client:
+        for number, error_ns in enumerate(errors_ns):
+            await client.put("key", "lost")
+            token = await next_token(site, node)
+            await trio.sleep(1 if has_peers else 40)  # without ``peers``, only the compactor keeps a record
+            await restore_beside_old_data(site, node, backup, f"aside-{number}")
+            clock.jump(error_ns)
+            await start(site, node)
+            clock.jump(-error_ns)
+            assert await client.get("key") is None
+            assert await next_token(site, node) > token
+    assert "aside-" in site.messages(node)
+
+
+@on_deployment
+async def test_client_rejects_lower_tokens_if_the_record_of_a_fast_clock_is_lost(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    backup = await site.back_up(node)
+    await rewind(site, node, "restore", backup)
+    clock.jump(HOUR_NS)
+    await start(site, node)
+    clock.jump(-HOUR_NS)
+    async with site.connect(node) as client:
+        token = await client.put("key", "lost")
+        await rewind(site, node, "restore", backup)
+        await start(site, node)
+        with pytest.raises(tercet.ClusterMismatch, match="lower fencing tokens"):
+            await client.get("key")
+        await site.restore(node, backup, f"--bump-revision {token} --mark-compacted")  # as the guide advises
+        site.lost_ids.clear()
+        await start(site, node)
+        assert await client.put("key", "again") > token
+
+
+@pytest.mark.parametrize("names", ["a", costly("ab")])
+@on_deployment
+async def test_client_follows_restores_of_a_cluster_that_a_fast_clock_has_founded(
+    site: Deployment, names: str
+) -> None:
+    nodes = site.add(names)
+    clocks = [site.world._sim.host(node.host).clock for node in nodes]
+    for clock in clocks:
+        clock.jump(YEAR_NS)
+    await site.start(*nodes)
+    await site.converge()
+    site.detach_checkers()
+    for clock in clocks:
+        clock.jump(-YEAR_NS)
+    backup = await site.back_up(nodes[0])
+    cluster = ",".join(f"{node.name}={node.url}" for node in nodes)
+    async with site.connect(nodes[0]) as client:
+        for _ in range(2):
+            await client.put("key", "lost")
+            date = site.raft_node(nodes[0]).incarnation.created_at
+            await trio.sleep(1)
+            for node in nodes:
+                await site.restore(node, backup, f"--initial-cluster {cluster}")
+            site.lost_ids.clear()
+            await site.start(*nodes)
+            assert await client.get("key") is None
+            assert site.raft_node(nodes[0]).incarnation.created_at > date
+
+
+@on_deployment
+async def test_replaced_data_dates_a_restore_after_its_founding(site: Deployment) -> None:
+    (node,) = site.add("a")
+    clock = site.world._sim.host(node.host).clock
+    clock.jump(HOUR_NS)
+    await start(site, node)
+    site.detach_checkers()
+    backup = await site.back_up(node)  # the date is not in its future, so it does not record it
+    clock.jump(-HOUR_NS)
+    async with site.connect(node) as client:
+        await client.put("key", "lost")
+        await site.stop(node)
+        await site.world.host(node.host).run(os.rename, "state", "aside")
+        await site.restore(node, backup, "--bump-revision 1000 --mark-compacted")
+        site.lost_ids.clear()
+        await start(site, node)
+        assert await client.get("key") is None
+
+
+@on_deployment
+async def test_node_waits_for_a_clock_that_is_seconds_behind_the_backup(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    saved_at = clock.wall_ns() // 10**9
+    backup = await site.back_up(node)
+    clock.jump(-8 * 10**9)
+    await rewind(site, node, "restore", backup)
+    await start(site, node)
+    assert saved_at <= TICKS.time_of(await next_token(site, node)) <= clock.wall_ns() / 1e9 + 0.01
+    assert "s behind" in site.messages(node)
 
 
 @pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
