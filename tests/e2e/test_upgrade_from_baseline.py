@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import threading
@@ -16,11 +17,12 @@ import trio
 import tercet
 from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
+from tercet.core.revision_raise import ROUNDED_MIN
 
 from tests.support.e2e import running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
-from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.running_jobs import Deliveries
 from tests.support.e2e.samples import use_peers
 from tests.support.e2e.shop import Shop
@@ -314,3 +316,42 @@ def test_jobs_run_next_to_an_old_member_and_outlast_a_rollback(baseline: Path, t
         wait_until("the job table is served again", serves_jobs)
         trio.run(finish_job_through, old, first, 2)
         assert "alarms" not in old.http("/v3/maintenance/alarm", {"action": "GET"})
+
+
+def test_tokens_rise_across_a_restore_by_the_baseline_a_new_backup_and_a_restore_by_this_build(
+    baseline: Path, tmp_path: Path
+) -> None:
+    cluster = Cluster(tmp_path, 1)
+    use_peers(cluster)
+    (member,) = cluster.members
+    url = f"http://{HOST}:{member.peer_port}"
+    backup = tmp_path / "backup.db"
+
+    def start(build: Path) -> None:
+        member.program = [str(build), "-P", "-m", "tercet"]
+        member.start()
+        cluster.wait_healthy()
+
+    def next_token() -> int:
+        with db.lock("door") as held:
+            return held.revision
+
+    try:
+        start(baseline)
+        with connect(member) as db:  # it follows both restores
+            for build in (baseline, CURRENT):
+                db.save_snapshot(backup)
+                lost_token = next_token()
+                assert member.stop() == 0, member.log
+                shutil.rmtree(member.data_dir)
+                command = [
+                    build.with_name("tercetutl"), "snapshot", "restore", backup, f"--name={member.name}",
+                    f"--data-dir={member.data_dir}", f"--initial-cluster={member.name}={url}",
+                    f"--initial-advertise-peer-urls={url}",
+                ]  # fmt: skip
+                subprocess.run(command, env=environment(), check=True)
+                start(build)
+                db.get("key")
+                assert next_token() > max(lost_token, ROUNDED_MIN)
+    finally:
+        cluster.kill_all()
