@@ -13,6 +13,7 @@ import time
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from itertools import chain
 from pathlib import Path
 
@@ -184,9 +185,9 @@ def test_snapshots_from_a_fast_clock_do_not_displace_the_new_one(tmp_path: Path)
         (tmp_path / f"99990101T0000{number:02}Z.db").write_text("old")
     with Cluster(tmp_path / "members", flags=[f"--quota-backend-bytes={8 << 20}"]) as cluster:
         assert run_backup(cluster.endpoints, tmp_path)
-    (newest,) = tmp_path.glob("*Z.db")
-    assert newest.name.startswith("2")
-    assert len(list(tmp_path.glob("9*Z.misdated.db"))) == 47
+    oldest, *others, newest = sorted(path.name for path in tmp_path.glob("*Z.db"))
+    assert (oldest, len(others)) == ("99990101T000001Z.db", 46)
+    assert newest.startswith("99990101T000048Z-2")
 
 
 def test_backup_leaves_the_file_of_a_running_one_alone(tmp_path: Path) -> None:
@@ -198,12 +199,19 @@ def test_backup_leaves_the_file_of_a_running_one_alone(tmp_path: Path) -> None:
     assert "another backup" in result.output
 
 
-def test_misdated_snapshots_are_deleted_first_and_never_stand_for_the_newest(tmp_path: Path) -> None:
-    past = ["20200101T000000Z.db", "20200102T000000Z.db", "20200103T000000Z.misdated.db"]
-    future = ["99990101T000000Z.misdated.db"]
-    for name in past + future:
-        (tmp_path / name).touch()
-    assert [path.name for path in backup._older_snapshots(tmp_path)] == [*future, past[0], past[2]]
+def test_snapshots_keep_their_names_and_the_order_of_saving_whatever_the_clock_does(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "manual.db").touch()
+    names = []
+    for year in (2027, 2028, 1970, 2029, 2029, 2040, 2030, 2031, 2041):
+        names.append(backup._next_name(tmp_path, datetime(year, 12, 31, 23, 59, 59, tzinfo=UTC)))
+        (tmp_path / names[-1]).touch(exist_ok=False)
+        assert names[-1].endswith(f"{year}1231T235959Z.db")
+    assert [path.name for path in backup._snapshots(tmp_path)] == names
+    assert len({name[:16] for name in names}) == len(names)  # so that every locale sorts them alike
+    assert ["-" in name for name in names] == [False, False, True, False, True, False, True, True, False]
+    assert capsys.readouterr().err.count("check this host's clock") == 4
 
 
 @contextmanager

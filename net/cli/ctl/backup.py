@@ -29,9 +29,8 @@ from .errors import Failure
 from .settings import Settings
 
 _TERCETCTL: Final = python_command("-m", "tercet.net.cli.ctl")
-_NAME_PATTERN: Final = "????????T??????Z.db"
-#: Replaces ".db" in a name that sorts after that of a snapshot which was saved later.
-_MISDATED_SUFFIX: Final = ".misdated.db"
+#: The first time orders the snapshots as they were saved. If the clock had another one, that follows.
+_NAME: Final = re.compile(r"(?P<date>\d{8})T(?P<time>\d{6})Z(-\d{8}T\d{6}Z)?\.db")
 _SNAPSHOTS_MAX: Final = 48
 #: A member needs this multiple of its quota, and space for its log (docs/storage.md).
 _QUOTA_FACTOR: Final = 3.5
@@ -52,8 +51,8 @@ def backup(directory: Path) -> None:
     """Save a snapshot in DIRECTORY, named after the time in UTC, and keep up to 48.
 
     The command first deletes the oldest snapshots if that makes needed room: for the new one, and for a
-    member on the same disk. It never deletes the newest. A snapshot with a later time than the new one gets
-    the suffix .misdated.db.
+    member on the same disk. It never deletes the newest, which has the last name even if the clock has gone
+    back.
 
     Set ETCDCTL_ENDPOINTS to the member on this host. The other variables of tercetctl also apply, such as
     TERCET_SECRET or ETCDCTL_CACERT.
@@ -70,8 +69,9 @@ def backup(directory: Path) -> None:
 
 
 def _back_up(directory: Path) -> None:
-    for interrupted in directory.glob(f"{_NAME_PATTERN}.part"):
-        interrupted.unlink()
+    for interrupted in directory.glob("*.part"):
+        if _NAME.fullmatch(interrupted.stem):
+            interrupted.unlink()
     query = subprocess.run([*_TERCETCTL, "endpoint", "status", "-w", "json"], stdout=subprocess.PIPE)
     if query.returncode:
         settings = _connection_settings()
@@ -101,9 +101,8 @@ def _back_up(directory: Path) -> None:
     # A snapshot may be larger than the database, so prefer room for twice that size.
     goals += [reserved_bytes + size + _SNAPSHOT_OVERHEAD_BYTES for size in (2 * used_bytes, used_bytes)]
     _make_room(directory, goals)
-    _rename_misdated(newest=_save(directory, used_bytes, reserved_bytes))
-    excess_count = max(0, len(_snapshots(directory)) - _SNAPSHOTS_MAX)
-    for snapshot in _older_snapshots(directory)[:excess_count]:
+    _save(directory, used_bytes, reserved_bytes)
+    for snapshot in _snapshots(directory)[:-_SNAPSHOTS_MAX]:
         snapshot.unlink()
 
 
@@ -141,37 +140,24 @@ def _responds(settings: Settings, endpoint: str) -> bool:
     return True
 
 
-def _current_name() -> str:
-    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
-
-
 def _snapshots(directory: Path) -> list[Path]:
-    """Return all snapshots of this command, in the order of the times in their names."""
-    misdated = directory.glob(_NAME_PATTERN.replace(".db", _MISDATED_SUFFIX))
-    return sorted([*directory.glob(_NAME_PATTERN), *misdated])
+    """Return all snapshots of this command, in the order in which they were saved."""
+    return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
 
 
-def _rename_misdated(newest: Path) -> None:
-    """Make ``newest`` the last of the names that end in "Z.db", which scripts take for the newest."""
-    for snapshot in sorted(newest.parent.glob(_NAME_PATTERN)):
-        if snapshot.name > newest.name:
-            renamed = snapshot.rename(snapshot.with_suffix(_MISDATED_SUFFIX))
-            click.echo(f"renamed {snapshot} to {renamed.name}: the clock has gone back since then", err=True)
+def _next_name(directory: Path, now: datetime) -> str:
+    """Return a name that has the time ``now``, and sorts after those of all snapshots.
 
-
-def _older_snapshots(directory: Path) -> list[Path]:
-    """Return the snapshots that may be deleted, in the order of deletion."""
+    Either clock may be the wrong one. But deletions and the scripts that copy the newest need only the order.
+    """
+    time = f"{now:%Y%m%dT%H%M%SZ}"
     snapshots = _snapshots(directory)
-    current_name = _current_name()
-    past = [snapshot for snapshot in snapshots if snapshot.name <= current_name]
-    future = snapshots[len(past) :]
-    # After the clock was set back, the last one of either group may be the newest. A misdated one is not.
-    spared = [snapshot for group in (past, future) for snapshot in _without_misdated(group)[-1:]]
-    return [snapshot for snapshot in future + past if snapshot not in spared]
-
-
-def _without_misdated(snapshots: Sequence[Path]) -> list[Path]:
-    return [snapshot for snapshot in snapshots if not snapshot.name.endswith(_MISDATED_SUFFIX)]
+    last = _NAME.fullmatch(snapshots[-1].name) if snapshots else None
+    if last is None or last[0][: len(time)] < time:
+        return f"{time}.db"
+    click.echo(f"{snapshots[-1]} is not dated before {time}: check this host's clock", err=True)
+    digits = f"{int(last['date'] + last['time']) + 1:014}"
+    return f"{digits[:8]}T{digits[8:]}Z-{time}.db"
 
 
 def _may_contain_member(directory: Path) -> bool:
@@ -202,7 +188,7 @@ def _make_room(directory: Path, goals: Sequence[int]) -> None:
     # Measure once, because some file systems report freed space only after a delay.
     free_bytes = shutil.disk_usage(directory).free
     sizes = {}
-    for snapshot in _older_snapshots(directory):
+    for snapshot in _snapshots(directory)[:-1]:
         status = snapshot.lstat()
         if status.st_nlink == 1 and status.st_blocks:  # deleting a link frees nothing
             sizes[snapshot] = status.st_blocks * 512
@@ -216,8 +202,8 @@ def _make_room(directory: Path, goals: Sequence[int]) -> None:
         click.echo(f"deleted {snapshot}, because {needed_bytes:,} bytes must be free")
 
 
-def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> Path:
-    """Save a snapshot and return its path, unless it would leave less than ``reserved_bytes`` free."""
+def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> None:
+    """Save a snapshot, unless it would leave less than ``reserved_bytes`` free."""
     room_bytes = shutil.disk_usage(directory).free - reserved_bytes
     if room_bytes < used_bytes:
         raise click.ClickException(
@@ -225,7 +211,6 @@ def _save(directory: Path, used_bytes: int, reserved_bytes: int) -> Path:
         )
     # A snapshot may be larger than the database was a moment ago. tercetctl inherits this limit.
     limit_own_file_size(room_bytes)
-    path = directory / _current_name()
+    path = directory / _next_name(directory, datetime.now(UTC))
     if subprocess.call([*_TERCETCTL, "snapshot", "save", path]):
         raise click.ClickException("no snapshot was saved")
-    return path
