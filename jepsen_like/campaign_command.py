@@ -23,6 +23,7 @@ from tercet.net.cli.ctl.credentials import Credentials, GivenFlags, credential_o
 from tercet.net.common.command_hints import command
 from tercet.net.common.user_input import split_list
 from tercet.net.real.cgroup import available_workers
+from tercet.net.real.pipes import write_output
 from tercet.sim.common.output_files import TRACE, OutputFile
 from tercet.sim.faults.catalog import describe_schedule
 from tercet.sim.faults.knobs import ALL_KNOBS
@@ -575,7 +576,7 @@ def replay(
     trace_parts: list[bytes] = []
     outcome, record = run_plan(plan, trace_parts.append if trace is not None else None, explains=not as_json)
     if trace is not None:
-        trace.write_bytes(b"".join(trace_parts))
+        write_output(trace, b"".join(trace_parts))
     if as_json:
         echo_json(outcome)
     else:

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.net.common.user_files import COMPRESSION_SUFFIXES, read_content
+from tercet.net.real.pipes import write_output
 from tercet.sim.common.output_files import HISTORY_PAGE, InputPath, OutputFile
 
 from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
@@ -490,7 +491,7 @@ def _write_report(file: Path, explained: ExplainedHistory, name: str, *, as_json
     """
     render = click.get_current_context().obj
     try:
-        file.write_text(render(explained, name), encoding="utf-8")
+        write_output(file, render(explained, name).encode())
     except OSError as error:
         click.echo(f"cannot write the report to {file}: {error.strerror}", err=True)
         return

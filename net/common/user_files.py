@@ -12,7 +12,7 @@ from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
-from os import PathLike
+from os import PathLike, fspath
 from typing import BinaryIO, Final, TextIO
 
 #: The limit of ``read_content`` for a compressed file.
@@ -20,6 +20,7 @@ CONTENT_BYTES_MAX: Final = 1 << 30
 #: ``unreadable_form`` needs this much of a file.
 START_BYTES: Final = 512
 COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
+STANDARD_INPUT_PATH: Final = "/dev/stdin"
 
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
@@ -69,7 +70,9 @@ def _reject_archive(start: bytes) -> None:
 @contextmanager
 def _open_content(path: str | PathLike[str]) -> Iterator[BinaryIO]:
     """Yield a file or a pipe, decompressed while it is read. Raises as ``open_text`` does."""
-    with open(path, "rb") as file:
+    # Opening the name of standard input fails for a socket, and for the pipe of another user.
+    is_standard_input = fspath(path) == STANDARD_INPUT_PATH
+    with open(0 if is_standard_input else path, "rb", closefd=not is_standard_input) as file:
         start = file.peek(START_BYTES)
         compression = _compression(start)
         if compression not in _MODULES_BY_COMPRESSION:

@@ -1,11 +1,12 @@
 """Pipes in place of files: a command's argument may be ``-``, a named pipe or a device.
 
-The commands that use this module verify their data, and read parts of it twice. So the data passes through a
+Snapshots and exports are verified, and parts of them are read twice. So their data passes through a
 temporary file, and the reader of a pipe gets nothing that has failed the verification.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import stat
@@ -19,8 +20,10 @@ from contextlib import (
     redirect_stdout,
     suppress,
 )
-from typing import Final
+from typing import BinaryIO, Final
 
+from ..common.portable import write_exclusively
+from ..common.user_files import STANDARD_INPUT_PATH
 from .part_file import PartFile, PartFileError, StagedFile, is_pipe_or_device, reason
 
 #: The argument that stands for standard input or standard output.
@@ -54,6 +57,37 @@ def open_output(path: str) -> StagedFile:
     return PartFile(path)
 
 
+def write_output(path: str | os.PathLike[str], data: bytes) -> None:
+    """Write a page or a trace to the destination that a user has named. Raises ``OSError``.
+
+    If two commands write one file, it ends up with all data of one of them.
+    """
+    path = os.fspath(path)
+    if is_standard_output(path) or is_pipe_or_device(path):
+        with _open_stream(path) as stream:
+            stream.write(data)
+    else:
+        write_exclusively(path, data)
+
+
+def _open_stream(path: str) -> BinaryIO:
+    """Open standard output, a pipe or a device for writing. Say so if that must wait for a reader."""
+    if is_standard_output(path):
+        # Opening its name would fail for a socket, and would empty a file to which the shell appends.
+        return open(_STANDARD_OUTPUT, "wb", closefd=False)
+    if not stat.S_ISFIFO(os.stat(path).st_mode):
+        return open(path, "wb")
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
+    except OSError as problem:
+        if problem.errno != errno.ENXIO:
+            raise
+        print(f"waiting for a reader of the pipe {path}", file=sys.stderr, flush=True)
+        return open(path, "wb")
+    os.set_blocking(descriptor, True)
+    return open(descriptor, "wb")
+
+
 class _PipeFile(StagedFile):
     """Collects the data in a temporary file without a name. Only ``finish`` writes to the pipe."""
 
@@ -63,10 +97,7 @@ class _PipeFile(StagedFile):
         self._path = path
         with ExitStack() as files:
             try:
-                if is_standard_output(path):
-                    self._pipe = files.enter_context(open(_STANDARD_OUTPUT, "wb", 0, closefd=False))
-                else:
-                    self._pipe = files.enter_context(open(path, "wb", 0))
+                self._pipe = files.enter_context(_open_stream(path))
                 temporary = files.enter_context(tempfile.TemporaryFile(buffering=0))
             except OSError as problem:
                 name = problem.filename or path
@@ -99,7 +130,8 @@ def as_regular_file(path: str, directory: str | None = None) -> Iterator[str]:
     Raises:
         PartFileError: The pipe cannot be read, or the temporary file cannot be written.
     """
-    if path != DASH and not (os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode)):
+    is_standard_input = path in (DASH, STANDARD_INPUT_PATH)
+    if not is_standard_input and not (os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode)):
         yield path
         return
     import shutil  # lazy: slow to import
@@ -110,8 +142,8 @@ def as_regular_file(path: str, directory: str | None = None) -> Iterator[str]:
             folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".tercet-", dir=directory))
             cleanup.enter_context(_deleted_on_signal(folder))
             copy_path = os.path.join(folder, "input")
-            source = _STANDARD_INPUT if path == DASH else path
-            with open(source, "rb", closefd=path != DASH) as pipe, open(copy_path, "wb") as copy:
+            source = _STANDARD_INPUT if is_standard_input else path
+            with open(source, "rb", closefd=not is_standard_input) as pipe, open(copy_path, "wb") as copy:
                 shutil.copyfileobj(pipe, copy)
         except OSError as problem:
             raise PartFileError(f"could not copy {path} to a temporary file: {reason(problem)}") from None

@@ -19,6 +19,7 @@ import yaml
 from msgspec.structs import replace
 
 from tercet.core.trace import Note, Step, Trace, read_trace
+from tercet.net.real.pipes import write_output
 from tercet.reports.i18n import Phrase, render_phrase
 from tercet.reports.player.page import ClientCall, FailureView, LocalizedText, Play, render_page
 from tercet.reports.trace.view import MESSAGES_ONLY, MILESTONE, NO_NODE, STATE_CHANGE, StepView, View, view_of
@@ -65,7 +66,7 @@ def write_failure(part: Part, server_class: ServerClass, failure: SearchResult, 
     recorded = trace_run(part, server_class, failure.schedule, command)
     gc.collect()
     play = failure_play(read_trace(recorded), failure.rule, failure.text, warning)
-    page.write_text(render_page([play]), encoding="utf-8")
+    write_output(page, render_page([play]).encode())
     return failure_text(play)
 
 

@@ -16,6 +16,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
 from tercet.jepsen_like.file_hints import file_hint
 from tercet.net.common.user_files import UnusableFile, read_content
+from tercet.net.real.pipes import write_output
 from tercet.sim.common.output_files import CBOR_TRACE, EXPORT, InputPath, OutputFile, is_stream
 
 from ..i18n import render_phrase
@@ -191,7 +192,7 @@ def export(
             written = export_page([play_of(merged, title=title)], target, core)
         else:
             data = pack_trace(merged) if form == "cbor" else render_still(merged, at, title=title).encode()
-            target.write_bytes(data)
+            write_output(target, data)
     except OSError as problem:
         click.echo(f"tercet trace: {target}: {problem.strerror}", err=True)
         sys.exit(2)

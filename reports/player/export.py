@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import click
 
+from tercet.net.real.pipes import write_output
 from tercet.sim.common.output_files import is_stream
 
 from .page import LocalizedText, Play, RuleIndex, render_page
@@ -54,10 +55,10 @@ def export_page(
         plays, title=title, language=language, rule_index=rule_index,
         core=core_file.name if core_file else "", inside=script if core == "inside" else "",
     )  # fmt: skip
-    target.write_text(page, encoding="utf-8")
+    write_output(target, page.encode())
     if core_file is None:
         return str(target)
-    core_file.write_text(script, encoding="utf-8")
+    write_output(core_file, script.encode())
     return f"{target} and {core_file} (keep both in the same directory)"
 
 

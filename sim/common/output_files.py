@@ -13,11 +13,12 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from tercet.net.common.user_files import STANDARD_INPUT_PATH
 from tercet.net.real.part_file import is_pipe_or_device
 from tercet.net.real.pipes import DASH, messages_apart_from
 
 _START_BYTES: Final = 2**20  # enough to get past the style sheet of a page
-_STANDARD_INPUT: Final = Path("/dev/stdin")
+_STANDARD_INPUT: Final = Path(STANDARD_INPUT_PATH)
 _STANDARD_OUTPUT: Final = Path("/dev/stdout")
 
 
@@ -36,9 +37,10 @@ class OutputKind(NamedTuple):
 
     def require_replaceable(self, path: Path, inputs: Iterable[Path] = ()) -> None:
         """Raise ``click.BadParameter`` if the path is one of the inputs, or has data of another kind."""
-        if path.exists() and any(file.exists() and file.samefile(path) for file in inputs):
+        if path.is_file() and any(file.exists() and file.samefile(path) for file in inputs):
             raise click.BadParameter(f"{path} is an input of this command, so it is not overwritten")
-        has_data = path.is_file() and path.stat().st_size > 0
+        # Standard output is never emptied, so it may be a file to which the shell appends.
+        has_data = path != _STANDARD_OUTPUT and path.is_file() and path.stat().st_size > 0
         if has_data and not self.describes(path):
             raise click.BadParameter(f"{path} exists and is not {self.description}, so it is not overwritten")
 
@@ -72,7 +74,7 @@ class InputPath(click.Path):
         super().__init__(path_type=Path)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        return Path(os.fsdecode(super().convert(_STANDARD_INPUT if value == DASH else value, param, ctx)))
+        return _STANDARD_INPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
 
 
 class OutputFile(click.Path):
@@ -88,7 +90,7 @@ class OutputFile(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Return the path, or fail if the file cannot be created or must not be replaced."""
-        path = Path(os.fsdecode(super().convert(_STANDARD_OUTPUT if value == DASH else value, param, ctx)))
+        path = _STANDARD_OUTPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
         if ctx is not None:
             ctx.with_resource(messages_apart_from(str(path.absolute())))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):

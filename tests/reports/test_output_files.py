@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -16,10 +20,13 @@ from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.explore_command import explore
 from tercet.jepsen_like.history.cbor_seq import write_sequence
 from tercet.net.real.launch import TERCET
+from tercet.net.real.pipes import write_output
 from tercet.reports.lab.commands import lab
 from tercet.reports.lessons.commands import lesson
 from tercet.reports.player.commands import trace
 from tercet.sim.common.output_files import OutputKind
+
+from tests.support.e2e.processes import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -74,6 +81,58 @@ def test_dash_reads_standard_input_and_writes_only_the_export_to_standard_output
     page = subprocess.run(command, input=trace_bytes, capture_output=True, check=True).stdout
     assert page.startswith(b"<svg ") and page.rstrip().endswith(b"</svg>")
     assert contents() == before
+
+
+@pytest.mark.costly
+def test_dash_works_with_sockets(trace_bytes: bytes) -> None:
+    ours, theirs = socket.socketpair()
+    command = [*TERCET, "trace", "export", "-", "--svg", "--output", "-"]
+    with ours, theirs, subprocess.Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno()) as process:
+        theirs.close()
+        ours.sendall(trace_bytes)
+        ours.shutdown(socket.SHUT_WR)
+        page = b"".join(iter(lambda: ours.recv(1 << 16), b""))
+    assert process.returncode == 0 and page.startswith(b"<svg ")
+
+
+def test_dash_appends_to_the_file_behind_standard_output(capfd: pytest.CaptureFixture[str]) -> None:
+    os.write(1, b"earlier\n")
+    assert CliRunner().invoke(trace, ["export", "run.trace", "--svg", "-o", "-"]).exit_code == 0
+    assert capfd.readouterr().out.startswith("earlier\n<svg ")
+
+
+def test_second_writer_of_a_file_waits_and_then_replaces_all_of_it() -> None:
+    def is_waiting() -> bool:
+        locks = Path("/proc/locks").read_text().splitlines()
+        return any("->" in lock and f":{os.stat('page').st_ino} " in lock for lock in locks)
+
+    with ThreadPoolExecutor(1) as executor, open("page", "wb", 0) as first:
+        fcntl.flock(first, fcntl.LOCK_EX)
+        first.write(b"the first ")
+        second = executor.submit(write_output, "page", b"second")
+        wait_until("the second writer waits or ends", lambda: is_waiting() or second.done())
+        first.write(b"page")
+        assert Path("page").read_bytes() == b"the first page"
+    assert Path("page").read_bytes() == b"second"
+
+
+@pytest.mark.parametrize("has_reader", [True, False])
+def test_writer_says_that_it_waits_for_the_reader_of_a_pipe(
+    has_reader: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    os.mkfifo("pipe")
+    data = bytes(1 << 20)  # more than the pipe holds
+    with ThreadPoolExecutor(1) as executor, ExitStack() as files:
+        if has_reader:
+            files.callback(os.close, os.open("pipe", os.O_RDONLY | os.O_NONBLOCK))
+        written = executor.submit(write_output, "pipe", data)
+        try:
+            if not has_reader:
+                wait_until("the writer says so", lambda: "waiting for a reader" in capsys.readouterr().err)
+        finally:
+            received = Path("pipe").read_bytes()
+        written.result()
+    assert received == data and "waiting" not in capsys.readouterr().err
 
 
 def test_export_of_standard_input_needs_the_name_of_its_output() -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import click
 import msgspec
 
 from tercet.core.raft import ChangeKind
 from tercet.core.trace import with_planted_bug
+from tercet.net.real.pipes import write_output
 
 from ...common.progress_bar import ProgressBar
 from . import search
@@ -113,7 +113,7 @@ def search_scope(
 
 def _write_trace(path: str, data: bytes) -> None:
     try:
-        Path(path).write_bytes(data)
+        write_output(path, data)
     except OSError as error:
         raise click.FileError(path, str(error)) from error
 

@@ -8,12 +8,12 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import click
 import msgspec
 
 from tercet.core.trace import with_planted_bug
+from tercet.net.real.pipes import write_output
 
 from ...common.progress_bar import ProgressBar
 from .parallel import explore_in_processes
@@ -156,7 +156,7 @@ def _write_trace(schedule: Schedule, output: Output) -> None:
         return
     _, data = trace_schedule(schedule, _replay_command(schedule, output))
     try:
-        Path(output.trace).write_bytes(with_planted_bug(data, output.mutation))
+        write_output(output.trace, with_planted_bug(data, output.mutation))
     except OSError as error:
         raise click.FileError(output.trace, str(error)) from error
 
