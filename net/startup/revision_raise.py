@@ -54,7 +54,7 @@ async def append_raise(
     target = target_at(now, machine.revision, saved_at)
     source = config.data_dir
     for predecessor in predecessors:
-        above_predecessor = target_at(now, predecessor.revision(machine.revision), saved_at=0)
+        above_predecessor = target_at(now, predecessor.revision(machine.revision), 0)
         if above_predecessor > target:
             target = above_predecessor
             source = predecessor.data_dir

@@ -12,11 +12,12 @@ from tercet.core.etcd.data_dir import LOG_NAME
 from tercet.core.etcd.schema import CLUSTER_ID, SAVED_AT, EtcdState, StoredMember, encode_state
 from tercet.core.etcd.snapshot import Export
 from tercet.core.etcd.wal import read_log
-from tercet.core.incarnation import Incarnation
+from tercet.core.incarnation import Claim, Incarnation
 from tercet.core.repair import StoredVoter
 from tercet.core.revision_raise import MICROSECONDS, ROUNDED_MIN, TICKS
 from tercet.net.config.data_directory import DataDirectory
 from tercet.net.config.side_files import REVISION_SAMPLES, VOTER
+from tercet.net.replica.incarnation_guard import IncarnationGuard
 from tercet.net.startup.predecessors import Predecessor, find_predecessors
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 from tercet.net.startup.revision_raise import append_raise
@@ -153,3 +154,14 @@ def test_revision_of_a_predecessor_follows_from_its_sample_and_its_date(
 ):
     incarnation = Incarnation(id=7, origin=origin, ancestors=ancestors, created_at=TICKS.start + 1)
     assert Predecessor("aside", incarnation, sampled).revision(restored) == expected
+
+
+@pytest.mark.parametrize(("proposed_id", "is_later"), [(0, True), (7, False)])
+@on_bench
+async def test_proposal_follows_a_snapshots_future_date_and_keeps_that_of_an_earlier_proposal(
+    bench, proposed_id, is_later
+):
+    date = bench.world.clock.wall() + 3600
+    claim = Claim(Incarnation(id=proposed_id, origin=5, created_at=date))
+    proposal = Incarnation.decode(IncarnationGuard(bench.world, claim, None, peer_timeout=1).proposal())
+    assert proposal.created_at > date if is_later else proposal.created_at == date

@@ -107,6 +107,7 @@ AREAS: Final = {
         " net/server/services/__init__.py net/server/services/cluster.py"
         " net/server/services/state_machines.py net/server/services/machine_events.py"
         " net/server/machines/leader.py net/server/machines/router.py net/membership/auto_promote.py"
+        " net/startup/predecessors.py"
         " net/startup/restore.py net/startup/revision_raise.py net/config/secret.py net/client/connect.py"
         " net/client/state_machines.py",
         "tests/net/test_member*.py tests/net/test_maintenance.py tests/net/embed tests/net/tls/test_secret.py"

@@ -353,6 +353,21 @@ async def test_replaced_data_dates_a_restore_after_its_founding(site: Deployment
 
 
 @on_deployment
+async def test_right_clock_sets_the_date_and_the_revision_beside_replaced_data(
+    site: Deployment,
+) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    clock.jump(YEAR_NS)  # the step of ``date_after`` is then longer than this test
+    for number in range(2):
+        await restore_beside_old_data(site, node, await site.back_up(node), f"aside-{number}")
+        await start(site, node)
+        raised_at = TICKS.time_of(await next_token(site, node))
+        assert max(site.raft_node(node).incarnation.created_at, raised_at) <= clock.wall_ns() / 1e9 + 0.01
+    assert not site.messages(node)
+
+
+@on_deployment
 async def test_node_waits_for_a_clock_that_is_seconds_behind_the_backup(site: Deployment) -> None:
     node = await found_alone(site)
     clock = site.world._sim.host(node.host).clock
