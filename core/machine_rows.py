@@ -31,6 +31,10 @@ from .rpc_errors import STALE_WRITES, undecodable
 #: The backend bucket. A key is the name of a group, NUL, and the key of a row.
 BUCKET: Final = "machine"
 _LAST: Final = "*last"  # the group that holds ``MachineRows.last``
+#: The group with the highest event number that a lost state may have used, by the name of the state machine.
+EVENT_FLOORS: Final = "*event-floors"
+#: The key of the floor that a restore or a recovery sets for all state machines, including future ones.
+ALL_MACHINES: Final = b""
 #: With the name of its group, the key of a row fits in the 480 bytes that a backend allows.
 KEY_BYTES_MAX: Final = 200
 _NAME_BYTES_MAX: Final = 256
@@ -88,6 +92,11 @@ def decode_writes(payload: bytes) -> Writes:
         if name == _LAST or "\0" in name or len(name.encode()) > _NAME_BYTES_MAX:
             raise undecodable("the name of a group of rows")
     return writes
+
+
+def backend_key(group: str, key: bytes) -> bytes:
+    """Return the key under which the backend and a snapshot store a row."""
+    return group.encode() + b"\0" + key
 
 
 class MachineRows:
@@ -177,6 +186,17 @@ class MachineRows:
         prefix = name.encode() + b"\0"
         row_keys = self.groups[name].releasing_keys()
         self._record_deletions(BUCKET, map(prefix.__add__, row_keys))
+
+    def raise_event_floor(self, floor: int) -> None:
+        """Store the floor of ``ALL_MACHINES``, unless it is already as high."""
+        floors = self.groups.get(EVENT_FLOORS, Group()).copy()
+        stored = floors.get(ALL_MACHINES)
+        if floor <= (0 if stored is None else msgspec.msgpack.decode(stored, type=int)):
+            return
+        row = msgspec.msgpack.encode(floor)
+        floors.put(ALL_MACHINES, row)
+        self._change(BUCKET, backend_key(EVENT_FLOORS, ALL_MACHINES), row)
+        self.groups = {**self.groups, EVENT_FLOORS: floors}
 
     # ---- persistence
 

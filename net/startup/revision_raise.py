@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.apply_version import RAISED_EVENTS, RAISED_REVISION
 from tercet.core.errors import Rejected
 from tercet.core.etcd.snapshot import Import
 from tercet.core.incarnation import Incarnation
@@ -18,6 +18,7 @@ from tercet.core.revision_raise import TICKS, clock_problem, date_after, raise_e
 
 from ..config.member_config import MemberConfig
 from ..replica.incarnation_guard import new_incarnation_id
+from ..statemachine.rows.event_log import highest_number
 from ..world import World
 from .predecessors import find_predecessors
 from .recovery import RecoveredState
@@ -28,6 +29,7 @@ _REMEDY: Final = (
 _AHEAD_REMEDY: Final = (
     "a clock is or was wrong: correct it, and save a new snapshot, because earlier ones lack this revision"
 )
+_EVENTS_REMEDY: Final = "subscribers may skip events: discard the positions that they have saved"
 
 
 async def append_raise(
@@ -65,6 +67,16 @@ async def append_raise(
         reason = f"the clock has {scale.revision_at(now)} ticks, but the data in {source} needs {target}"
         world.probe.log("warn", "the revision is ahead of the clock", reason=reason, hint=_AHEAD_REMEDY)
 
+    event_floor = 0
+    if max_apply_version and max(max_apply_version, machine.apply_version.active) < RAISED_EVENTS:
+        reason = f"it needs apply version {RAISED_EVENTS}, but --max-apply-version is {max_apply_version}"
+        world.probe.log("warn", "not raising the numbers of events", reason=reason, hint=_EVENTS_REMEDY)
+    else:
+        event_floor = target_at(now, highest_number(machine.custom.groups), saved_at)
+        # The revision also exceeds those of the predecessors. But microseconds would cost events two digits.
+        if scale == TICKS:
+            event_floor = max(event_floor, target)
+
     state = recovered.state
     incarnation = recovered.claim.incarnation
     proposal = None
@@ -75,7 +87,7 @@ async def append_raise(
             dates.append(scale.time_of(target))
         created_at = date_after(max(dates), now)
         proposal = Incarnation(new_incarnation_id(world), origin=incarnation.origin, created_at=created_at)
-    entries = raise_entries(state.log, state.config.node_id, proposal, target)
+    entries = raise_entries(state.log, state.config.node_id, proposal, target, event_floor)
     await recovered.storage.append(None, entries)
     state = msgspec.structs.replace(state, log=state.log.append(entries), persisted_index=entries[-1].index)
     return dataclasses.replace(recovered, state=state, claim=claim_of(state, machine.incarnation))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 
 from tercet.core import revision_raise
-from tercet.core.apply_version import INITIAL, RAISED_REVISION
+from tercet.core.apply_version import INITIAL, RAISED_EVENTS, RAISED_REVISION
 from tercet.core.command import HEADER, Command, encode_command
 from tercet.core.etcd.data_dir import relies_on_clock
 from tercet.core.incarnation import Incarnation
@@ -119,6 +120,15 @@ def test_any_prefix_of_the_entries_leads_to_one_raise_of_old_data(durable_count:
     assert machine.incarnation == Incarnation(id=7, index=2, origin=5)
     assert machine.revision == machine.store.compacted == NOW
     assert not is_raise_due(machine.incarnation, log)
+
+
+@pytest.mark.parametrize("version", [RAISED_EVENTS - 1, RAISED_EVENTS])
+def test_floor_of_events_only_rises_and_needs_its_apply_version(version: int) -> None:
+    machine = new_machine(version)
+    for floor, expected in ((0, None), (9, 9), (8, 9), (1 << 63, TARGET_MAX)):
+        apply(machine, Command.RAISE_REVISION, internal.RaiseRevision(event_floor=floor).SerializeToString())
+        rows = [msgspec.msgpack.decode(value) for _, value in machine.custom.rows()]
+        assert rows == ([expected] if expected and version >= RAISED_EVENTS else [])
 
 
 def target_at(now: float, revision: int = 1, saved_at: float = 0) -> int:

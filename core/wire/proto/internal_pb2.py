@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%tercet/core/wire/proto/internal.proto\x12\x08tercetpb\"l\n\x10MemberAttributes\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\r\n\x05peers\x18\x0e \x03(\t\x12\x13\n\x0bincarnation\x18\x0f \x01(\x0c\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"\x1b\n\tDowngrade\x12\x0e\n\x06target\x18\x01 \x01(\t\"\'\n\x0bLeaseExpire\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"!\n\rRaiseRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\"$\n\x0cMemberLimits\x12\x14\n\x0cmax_learners\x18\x0f \x01(\r\"J\n\x0fMemberLifecycle\x12\x15\n\rif_membership\x18\x10 \x01(\x0c\x12\r\n\x05peers\x18\x11 \x03(\t\x12\x11\n\tis_repair\x18\x12 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%tercet/core/wire/proto/internal.proto\x12\x08tercetpb\"l\n\x10MemberAttributes\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\r\n\x05peers\x18\x0e \x03(\t\x12\x13\n\x0bincarnation\x18\x0f \x01(\x0c\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"\x1b\n\tDowngrade\x12\x0e\n\x06target\x18\x01 \x01(\t\"\'\n\x0bLeaseExpire\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"6\n\rRaiseRevision\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0b\x65vent_floor\x18\x02 \x01(\x04\"$\n\x0cMemberLimits\x12\x14\n\x0cmax_learners\x18\x0f \x01(\r\"J\n\x0fMemberLifecycle\x12\x15\n\rif_membership\x18\x10 \x01(\x0c\x12\r\n\x05peers\x18\x11 \x03(\t\x12\x11\n\tis_repair\x18\x12 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,9 +40,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LEASEEXPIRE']._serialized_start=225
   _globals['_LEASEEXPIRE']._serialized_end=264
   _globals['_RAISEREVISION']._serialized_start=266
-  _globals['_RAISEREVISION']._serialized_end=299
-  _globals['_MEMBERLIMITS']._serialized_start=301
-  _globals['_MEMBERLIMITS']._serialized_end=337
-  _globals['_MEMBERLIFECYCLE']._serialized_start=339
-  _globals['_MEMBERLIFECYCLE']._serialized_end=413
+  _globals['_RAISEREVISION']._serialized_end=320
+  _globals['_MEMBERLIMITS']._serialized_start=322
+  _globals['_MEMBERLIMITS']._serialized_end=358
+  _globals['_MEMBERLIFECYCLE']._serialized_start=360
+  _globals['_MEMBERLIFECYCLE']._serialized_end=434
 # @@protoc_insertion_point(module_scope)

@@ -131,15 +131,19 @@ class RaiseRevision(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    EVENT_FLOOR_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
+    event_floor: _builtins.int
+    """the events of state machines get higher numbers; from apply version 12 on"""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        event_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_floor", b"event_floor", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

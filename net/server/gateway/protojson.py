@@ -32,6 +32,7 @@ _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 #: Revisions that count microseconds stay below this until 2286. A larger number stands for "no limit".
 _ROUNDED_END: Final = 10**16
+_EVENT_NUMBERS: Final = ("tercetpb.EventsRequest.after", "tercetpb.SubscriptionRequest.position")
 _decode = json.JSONDecoder().raw_decode
 
 
@@ -131,9 +132,9 @@ class _Parser:
                 case _ if kind in INTEGER_BOUNDS:
                     text = value if isinstance(value, str) else self._token
                     number = _integer(kind, text)
-                    if not _may_be_rounded_revision(field, text, number):
+                    if not _may_be_rounded(field, text, number):
                         return number
-                    advice = "; this revision may be rounded, so write all its digits"
+                    advice = "; this number may be rounded, so write all its digits"
         raise self._error(f"invalid value for {kind} field {field.json_name}: {self._token}{advice}")
 
     def _peek(self) -> str:
@@ -196,10 +197,11 @@ def _integer(kind: str, text: str) -> int:
     return int(number)
 
 
-def _may_be_rounded_revision(field: FieldDescriptor, text: str, number: int) -> bool:
-    """Return whether a revision has an exponent where a client with 14 digits writes one."""
+def _may_be_rounded(field: FieldDescriptor, text: str, number: int) -> bool:
+    """Return whether a revision or an event's number has an exponent, as from a client with 14 digits."""
     is_revision = field.name == "rev" or field.name.endswith("revision")
-    return is_revision and ROUNDED_MIN <= number < _ROUNDED_END and "e" in text.lower()
+    is_raised = is_revision or field.full_name in _EVENT_NUMBERS
+    return is_raised and ROUNDED_MIN <= number < _ROUNDED_END and "e" in text.lower()
 
 
 def _bytes(text: str) -> bytes:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from heapq import merge
 from typing import Final
 
 import msgspec
@@ -15,10 +16,14 @@ from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
 from tercet.core.etcd.bbolt import DamagedDatabase
+from tercet.core.etcd.schema import Entries
 from tercet.core.etcd.snapshot import Import
 from tercet.core.group import Group
+from tercet.core.machine_rows import ALL_MACHINES, EVENT_FLOORS, backend_key
+from tercet.core.revision_raise import TARGET_MAX
 
 from ..evolution.schema import Schema
+from ..rows.event_log import highest_number
 from ..rows.layout import (
     EVENTS,
     NEWEST_EVENTS,
@@ -45,14 +50,33 @@ def machine_rows_of(backup: Import) -> Iterable[tuple[bytes, bytes]]:
         return backup.machines()
     groups = defaultdict[str, Group](Group)
     try:
-        for backend_key, value in backup.machines():
-            name, _, key = backend_key.partition(b"\0")
+        for row_key, value in backup.machines():
+            name, _, key = row_key.partition(b"\0")
             groups[name.decode()].put(key, value)
         rows = PendingRows(groups)
         _convert_early_layout(rows)
     except (msgspec.MsgspecError, UnicodeDecodeError, KeyError) as problem:
         raise DamagedDatabase(f"the state machines in the snapshot are damaged: {problem}") from None
     return ((f"{name}\0".encode() + key, value) for name in sorted(rows) for key, value in rows[name].items())
+
+
+def rows_with_bumped_events(backup: Import, bump: int) -> Entries:
+    """Return the backend rows of the state machines, with a floor that skips ``bump`` event numbers."""
+    numbered = defaultdict[str, Group](Group)  # the rows that can have the highest number
+    for row_key, value in backup.machines():
+        name, _, key = row_key.partition(b"\0")
+        if name == EVENT_FLOORS.encode():
+            numbered[EVENT_FLOORS].put(key, value)
+        elif name.endswith(EVENTS.encode()):
+            numbered[name.decode()] = Group({key: b""})  # the rows are sorted, so the newest remains
+    floor_key = backend_key(EVENT_FLOORS, ALL_MACHINES)
+    floor_row = encode(min(highest_number(numbered) + bump, TARGET_MAX))
+
+    def entries() -> Iterable[tuple[bytes, bytes]]:
+        others = (row for row in backup.machines() if row[0] != floor_key)
+        return merge(others, [(floor_key, floor_row)])
+
+    return entries
 
 
 def _convert_early_layout(rows: PendingRows) -> None:

@@ -25,7 +25,7 @@ from tercet.core.errors import Rejected
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ..evolution.conversion import split_stamp, stamp_prefix
-from ..rows.layout import EVENTS, event_key
+from ..rows.layout import EVENT_GAPS, EVENTS, event_key
 from ..rows.table_keys import KeyCodec, decode_key
 from .preview import complete_json
 
@@ -120,7 +120,7 @@ def _readable_key(group: str, stored_key: bytes) -> Any:
     """Return the key of a row as its line shows it: a table's key, an event's number, or else text."""
     if group.startswith("."):  # a table
         return decode_key(stored_key)
-    if group == EVENTS:
+    if group in (EVENTS, EVENT_GAPS):
         return int.from_bytes(stored_key)
     return stored_key.decode(errors="replace")
 
@@ -136,7 +136,7 @@ def _stored_key(group: str, key: Any) -> bytes | None:
         if codec is None:
             return None
         return codec.encode_for_lookup(key) or None  # b"" stands for an invalid key
-    if group == EVENTS:
+    if group in (EVENTS, EVENT_GAPS):
         is_event_number = type(key) is int and 0 <= key < 2**64
         return event_key(key) if is_event_number else None
     return key.encode() if type(key) is str else None

@@ -28,6 +28,7 @@ from ..evolution.conversion import split_stamp
 from ..evolution.schema import Schema
 from ..jobs.rows import JobState, field_of, part_name
 from ..jobs.stored import INCONSISTENT_ROWS, StoredJobs, stored_job_tables
+from ..rows.event_log import EventLog
 from ..rows.layout import (
     EVENTS,
     SCHEMAS,
@@ -37,7 +38,6 @@ from ..rows.layout import (
     Timer,
     event_key,
     is_field,
-    last_event_number,
     stored_time,
 )
 from ..rows.table_keys import KeyCodec, decode_key, key_type_of
@@ -262,11 +262,11 @@ def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
 
 def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, schema: Schema) -> None:
     """Add the subscriptions, the size and the unfinished rewrites of a state machine to ``response``."""
-    last_event = last_event_number(groups.get(machine + EVENTS, _NO_ROWS))
+    events = EventLog(groups, machine)
     subscriptions = groups.get(machine + SUBSCRIPTIONS, _NO_ROWS)
     position_by_name = {name: position for position, name in positions(subscriptions)}
     for name, position in sorted(position_by_name.items()):
-        response.subscriptions.add(name=name, position=position, lag=last_event - position)
+        response.subscriptions.add(name=name, position=position, lag=events.count_after(position))
 
     own_groups = [groups.get(name, _NO_ROWS) for name in _group_names_of(machine, schema)]
     response.rows = sum(len(group) for group in own_groups)

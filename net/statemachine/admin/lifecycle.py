@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from tercet.core.apply_version import RAISED_EVENTS
 from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -33,8 +34,10 @@ from ..evolution.compatibility import Candidate, contents_of, why_unreadable
 from ..evolution.schema import Contents, Schema
 from ..jobs.rows import part_name
 from ..jobs.stored import imported_table_row
+from ..rows.event_log import check_gap_row, floor_writes
 from ..rows.layout import (
     COMPLETED,
+    EVENT_GAPS,
     EVENTS,
     GENERATIONS,
     INITIAL,
@@ -84,6 +87,8 @@ class Lifecycle:
         self.operations = stored_operations(rows)
         #: The class that each member runs, by state machine and member ID. The leader sets this per request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
+        #: Every member supports gaps between events (``RAISED_EVENTS``). The leader sets this too.
+        self.allows_event_gaps = False
         #: An operation still has rows to move or delete, so the leader must call ``advance_operation``.
         self.has_work = self._next_name_to_advance() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
@@ -339,6 +344,11 @@ class Lifecycle:
         """
         if len(request.rows) > ROWS_MAX:
             raise _invalid_argument(f"a request can have at most {ROWS_MAX} rows")
+        if not self.allows_event_gaps and any(row.group == EVENT_GAPS for row in request.rows):
+            raise _failed_precondition(
+                "the numbers of the file's events have a gap, which needs apply version "
+                f"{RAISED_EVENTS}: upgrade all members, and run the import again"
+            )
         shift_difference = time_shift - request.time_shift
         writes_by_group: dict[str, GroupWrites] = {}
         for row in request.rows:
@@ -447,6 +457,9 @@ class Lifecycle:
         # The digest of the state machine's initial rows describes a state that is going away.
         self._rows.write(INITIAL, name.encode(), value=None)
         self._rows.write(GENERATIONS, name.encode(), _encode(generation_of(self._rows, name) + 1))
+        if self.allows_event_gaps:
+            for write in floor_writes(self._rows, name):
+                self._rows.write(*write)
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 
@@ -616,8 +629,8 @@ def _imported_subscription(row: rpc.MachineRow) -> bytes:
     """Return the row to store for an imported subscription: its position, without its current consumer.
 
     The consumer may still be running, and may have received events after the export was made. The imported
-    state will use those event numbers again, so the consumer's acknowledgment would skip new events. With the
-    consumer removed, it must open the subscription again before it can acknowledge.
+    state lacks those events, and may have others with their numbers, which an acknowledgment would skip. With
+    the consumer removed, it must open the subscription again before it can acknowledge.
     """
     row.key.decode()  # raises unless the name is UTF-8
     return without_consumer(row.value)
@@ -629,6 +642,8 @@ def _check_row_is_decodable(row: rpc.MachineRow) -> None:
         event = msgspec.msgpack.decode(row.value, type=Event)
         if event_key(event.number) != row.key:
             raise ValueError("its key is not its number")
+    elif row.group == EVENT_GAPS:
+        check_gap_row(row.key, row.value)
     elif row.group.startswith("."):  # a table
         # To estimate the size of a table, a later deployment encodes its keys as msgpack, which raises for an
         # integer of more than 64 bits. Do the same here, so that the import rejects such a key.

@@ -20,7 +20,8 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ..errors import NOT_HELD, Failure
-from ..rows.layout import EVENTS, EventLog, PendingRows, Rows
+from ..rows.event_log import EventLog
+from ..rows.layout import PendingRows, Rows
 from .requests import SubscriptionChange
 
 #: This follows the name of a state machine.
@@ -87,7 +88,7 @@ def change_subscription(
     """
     group = machine + SUBSCRIPTIONS
     key = change.name.encode()
-    events = EventLog(rows[machine + EVENTS])
+    events = EventLog(rows, machine)
     # A request without a position asks for all retained events, so it starts just before the oldest.
     requested_position = events.first - 1 if change.position is None else change.position
     subscription = _decode(rows[group][key]) if key in rows[group] else None
@@ -109,6 +110,9 @@ def change_subscription(
         position = max(requested_position, subscription.position)  # a delayed retry must not move it back
 
     assert held is not None
+    # A consumer may acknowledge any number up to its last event, but could not resume from inside a gap.
+    if gap := events.gap_at(position):
+        position = gap.following - 1
     rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, consumer=held)))
     return position
 
@@ -137,8 +141,11 @@ def _why_not_created(
     if len(subscriptions) >= SUBSCRIPTIONS_MAX:
         text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
         return Failure(Status.RESOURCE_EXHAUSTED, text)
-    # The first event to deliver is ``position + 1``. It must be retained, or be the next to be emitted.
-    if not events.first - 1 <= position <= events.last:
+    if events.can_resume(position):
+        return None
+    if events.gap_at(position):
+        text = f"{machine} has no event {position}: its state was restored, imported or deleted"
+    else:
         text = f"a subscription of {machine} can start after event {events.first - 1} to {events.last}"
-        return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")
-    return None
+        text += f", not after {position}"
+    return Failure(Status.OUT_OF_RANGE, text)

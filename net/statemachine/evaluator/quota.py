@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..rows.layout import EVENTS, NEWEST_EVENTS, PendingRows, Write
+from ..rows.layout import EVENT_GAPS, EVENTS, NEWEST_EVENTS, PendingRows, Write
 
 
 class _Growth(NamedTuple):
@@ -46,7 +46,7 @@ def _net_growth(rows: PendingRows, writes: Sequence[Write]) -> _Growth:
     for (group, key), value in last_values.items():
         old_value = None if group in cleared_groups else rows[group].get(key)
         growth = _row_bytes(key, value) - _row_bytes(key, old_value)
-        if group.endswith((EVENTS, NEWEST_EVENTS)):
+        if group.endswith((EVENTS, EVENT_GAPS, NEWEST_EVENTS)):
             event_growth += growth
         else:
             state_growth += growth

@@ -287,7 +287,7 @@ def test_unacknowledged_events_are_retained_until_commands_are_rejected(
                 with pytest.raises(tercet.Rejected, match="till has no subscription 'mail'"):
                     await events.acknowledge(1)
             assert await db.call(Till.add) == 7
-            with pytest.raises(tercet.Rejected, match="can start after event 5 to 7, not after 0"):
+            with pytest.raises(tercet.EventsLost, match="events 1 to 5 of till are no longer retained"):
                 async with db.subscribe(Till, Added, name="mail", since=0):
                     pass
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.election_pb2 import LeaderKey
+from tercet.core.wire.proto.machines_pb2 import EventsRequest, SubscriptionRequest
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json, to_json
 from tercet.net.server.gateway.protojson import parse_protojson
 
@@ -128,6 +129,8 @@ def test_truncated_document_gives_unexpected_eof() -> None:
     [
         (rpc.WatchCreateRequest, b'{"start_revision": 1.7994441210594e+15}', False),
         (rpc.Compare, b'{"modRevision": "1E14"}', False),
+        (EventsRequest, b'{"after": 1.7994441210594e+15}', False),
+        (SubscriptionRequest, b'{"position": 1.7994441210594e+15}', False),
         (LeaderKey, b'{"rev": 1.7994441210594e+15}', False),
         (rpc.WatchCreateRequest, b'{"start_revision": 1799444121059351}', True),
         (rpc.WatchCreateRequest, b'{"start_revision": 9.9999999999999e+13}', True),

@@ -138,6 +138,8 @@ def _raises(machine: Machine) -> Iterator[Request]:
         yield Command.RAISE_REVISION, internal.RaiseRevision(revision=machine.revision + offset)
         yield Command.PUT, rpc.PutRequest(key=b"a", prev_kv=True)
     yield Command.RAISE_REVISION, b"\xff"
+    for floor in (100, 99, 101, 1 << 63):
+        yield Command.RAISE_REVISION, internal.RaiseRevision(event_floor=floor)
 
 
 def _leases() -> Iterator[Request]:

@@ -1,9 +1,10 @@
 """Save sample data with the build of a commit: ``python -m tests.support.e2e.stored_data COMMIT``.
 
 This adds a backup to ``tests/e2e/stored_data``. If the commit has the current data format, it also adds a
-data directory, an export, a history, and the samples of ``stored_controls``, ``stored_nodes`` and
-``stored_raise``. Each name has the format version and the commit, and no file is ever replaced. A second
-argument is the interpreter in which that commit is already installed, with the extra ``testing``.
+data directory, an export, a history, and the samples of ``stored_controls``, ``stored_gaps``,
+``stored_nodes`` and ``stored_raise``. Each name has the format version and the commit, and no file is ever
+replaced. A second argument is the interpreter in which that commit is already installed, with the extra
+``testing``.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import cbor2
 import tercet
 from tercet.core.data_format import DATA_FORMAT
 
-from . import shop, stored_controls, stored_nodes, stored_raise
+from . import shop, stored_controls, stored_gaps, stored_nodes, stored_raise
 from .builds import install_build
 from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
 from .samples import Samples, data_format_of, use_peers
@@ -104,6 +105,7 @@ def save(commit: str, python: Path, directory: Path) -> None:
     samples = Samples(commit, python)
     if _save_shop(samples, directory / "shop"):
         stored_controls.save(samples, directory / "controls")
+        stored_gaps.save(samples, directory / "gaps")
         stored_nodes.save(samples, directory / "nodes")
         stored_raise.save(samples, directory / "raised")
         _save_history(samples)

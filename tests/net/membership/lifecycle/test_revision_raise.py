@@ -405,11 +405,11 @@ async def test_subscription_ends_when_its_client_follows(
         for _ in range(2):
             with pytest.raises(tercet.EventsLost, match="restored or recovered") as lost:
                 await anext(events)
-        assert (events.position, lost.value.first) == (1, 1)
+        assert events.position == 1
         async with not_started, named:
             await client.call(Hotel.book, "last")
             assert (await anext(not_started))[1] == Booked("last")
-            assert (await anext(named))[0] == 1
+            assert (await anext(named))[0] == lost.value.first
 
 
 @pytest.mark.costly

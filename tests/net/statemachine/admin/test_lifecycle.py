@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from msgspec.msgpack import encode
 
 import tercet
+from tercet.core.apply_version import RAISED_EVENTS
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2
@@ -29,6 +30,7 @@ from tercet.net.server.services.machine_export import export_messages
 from tercet.net.statemachine.admin import export_file, lifecycle
 from tercet.net.statemachine.admin.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.evolution.conversion import stamp_prefix
+from tercet.net.statemachine.rows.layout import event_key
 from tercet.net.statemachine.rows.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world import user_code
@@ -294,6 +296,7 @@ def test_subscriber_from_before_an_import_or_a_deletion_skips_no_event_silently(
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Votes.counts)
+            await trio.sleep(1)  # the newest apply version becomes active
             first, rows = await export(db, "votes")
             async with db.subscribe(Votes, Added) as used, db.subscribe(Votes, Added) as unused:
                 await db.call(Votes.add, 1)
@@ -306,9 +309,34 @@ def test_subscriber_from_before_an_import_or_a_deletion_skips_no_event_silently(
                 await db.call(Votes.add, 3)
                 with pytest.raises(tercet.EventsLost, match="imported or deleted"):
                     await anext(used)
-                assert await anext(unused) == (1, Added(2))
+                assert await anext(unused) == (3, Added(2))
+                with pytest.raises(tercet.EventsLost, match="votes has no event 1:"):
+                    await anext(db.subscribe(Votes, Added, since=used.position))
 
     with_cluster(test, options=options(Votes))
+
+
+@pytest.mark.parametrize("allows_event_gaps", [True, False])
+def test_gaps_between_events_need_their_apply_version(allows_event_gaps: bool) -> None:
+    version = RAISED_EVENTS if allows_event_gaps else RAISED_EVENTS - 1
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Votes.add, 1)
+            await trio.sleep(1)  # the apply version becomes active
+            first, rows = await export(db, "votes")
+            await run(db, delete("votes"))
+            await db.call(Votes.add, 1)
+            number, _ = await anext(db.subscribe(Votes, Added, since=0))
+            assert number == (3 if allows_event_gaps else 1)
+
+            rows.append(MachineRow(group="/event-gaps", key=event_key(1), value=encode(0)))
+            first.row_count += 1
+            error = "not a gap" if allows_event_gaps else f"needs apply version {RAISED_EVENTS}"
+            with pytest.raises(tercet.Rejected, match=error):
+                await send_rows(db, importing(first, "copy"), rows)
+
+    with_cluster(test, options={**options(Votes), "max_apply_version": version})
 
 
 def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_its_numbers() -> None:

@@ -19,7 +19,8 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.calls import sessions, transaction
 from tercet.net.statemachine.calls.requests import Action, Calls
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.rows.layout import SESSIONS, EventLog
+from tercet.net.statemachine.rows.event_log import EventLog
+from tercet.net.statemachine.rows.layout import SESSIONS
 
 from tests.support.net.statemachine.harness import Harness
 
@@ -241,7 +242,7 @@ def test_event_log_retains_only_the_latest_events(monkeypatch: pytest.MonkeyPatc
     for count in (3, 9, 1):
         harness.call("sell", count)
         harness.restart()
-    log = EventLog(harness.state()["shop/events"])
+    log = EventLog(harness.member.custom.groups, "shop")
     assert (log.first, log.last, log.after(7)) == (9, 13, [])
     assert [one.data for one in log.after(11)] == ['{"number":12}', '{"number":13}']
 

@@ -15,7 +15,8 @@ import pytest
 import tercet
 from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.statemachine.classes.definition import definition_of
-from tercet.net.statemachine.rows.layout import EVENTS_MAX, EventLog
+from tercet.net.statemachine.rows.event_log import EventLog
+from tercet.net.statemachine.rows.layout import EVENTS_MAX
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import (
@@ -46,7 +47,7 @@ def emitting(event: type, version: int = 1, **members: Any) -> type[Any]:
 
 
 def events(harness: Harness) -> list[str]:
-    return [one.data for one in EventLog(harness.member.custom.groups["shop/events"]).after(0)]
+    return [one.data for one in EventLog(harness.member.custom.groups, "shop").after(0)]
 
 
 def start(harness: Harness, machine: type[Any]) -> None:
