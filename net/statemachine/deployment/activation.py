@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from ..calls.inner_commands import RunAbandoned
 from ..calls.transaction import Outcome, Transaction
 from ..evolution.compatibility import contents_of, merged_commands, merged_events
 from ..evolution.conversion import Converter, split_stamp
@@ -131,9 +132,18 @@ class Activation(Transaction):
         fields = vars(machine)  # ``upgrade`` sees the values that are put here, and all of them are stored
         self._carry_over_changed_fields(fields, plan)
         carried_over = dict(fields)
-        if self.previous_schema is not None:
-            for version in range(self.previous_schema.version + 1, new_version + 1):
-                machine.upgrade(version)
+        try:
+            if self.previous_schema is not None:
+                for version in range(self.previous_schema.version + 1, new_version + 1):
+                    machine.upgrade(version)
+        except (Exception, RunAbandoned) as problem:
+            if not self._prepare_next_run(problem):
+                raise
+            must_run_again = True
+        else:
+            must_run_again = self._prepare_next_run(None)
+        if must_run_again:
+            return self._run_upgrade(plan)
         for name in plan.unreadable:
             if carried_over.get(name) and fields[name] is carried_over[name]:
                 _check_keys_keep_their_meaning(name, plan)

@@ -146,7 +146,7 @@ class Shop(tercet.StateMachine):
 
     @tercet.query
     def read(self) -> list[str]:
-        self.count = -1
+        self.noted.append("dropped")
         return [name for name in self.noted if name in self.notes]
 
 
@@ -184,9 +184,11 @@ def test_invalid_call_is_rejected(method: str, arguments: str, code: Status, tex
     assert failure.code == code and text in failure.message
 
 
-def test_changes_of_a_query_are_dropped() -> None:
+def test_changes_in_place_of_a_query_are_dropped() -> None:
     harness = Harness(Shop)
-    assert (harness.call("read"), harness.call("add")) == ([], 1)
+    before = harness.state()
+    assert harness.call("read") == []
+    assert harness.state() == before
 
 
 @pytest.mark.parametrize("field", ["notes", "log"])
