@@ -59,6 +59,7 @@ ROOM = block_with("events.md", "class Room").partition("async with")[0]
     [
         ("state-machines.md", "class Journal"),
         ("state-machines.md", "class SoldOut"),
+        ("state-machines.md", "class Wallet"),
         ("events.md", "class Room"),
         ("events.md", "class Poll"),
     ],
@@ -82,12 +83,16 @@ def test_purge_deletes_one_users_rows_in_steps() -> None:
     assert {user for user, _ in mail.messages} == {"anna"}
 
 
-def test_index_has_the_orders_of_one_customer() -> None:
-    orders = load(block_with("state-machines.md", "class Orders")).Orders()
-    orders.buy(1, "ann", "tea")
-    orders.buy(2, "anne", "jam")
-    orders.buy(3, "ann", "milk")
-    assert orders.items_of("ann") == ["tea", "milk"]
+def test_index_follows_each_change_of_an_order() -> None:
+    guide = load(block_with("state-machines.md", "class Orders"))
+    shop = guide.Orders()
+    for number, customer in enumerate(["ann", "anne", "ann", "ann"]):
+        shop.place(number, customer)
+    shop.place(0, "bob")
+    shop.ship(1)
+    shop.cancel(2)
+    assert shop.find("customer", "ann") == [3]
+    assert set(shop.index) == {key for item in shop.orders.items() for key in guide.index_keys(*item)}
 
 
 def test_timer_moves_all_rows_in_order() -> None:
