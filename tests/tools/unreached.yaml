@@ -184,6 +184,11 @@ net/statemachine/calls/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
   IdempotencyKeys.record: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
+  IdempotencyKeys.expire: Only a lowered quota or an import leaves a user with more outcomes than its limit.
+  IdempotencyKeys._drop_old_outcomes: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
+  IdempotencyKeys.drop_oldest_outcome: No workload stores a mebibyte of outcomes.
+net/statemachine/calls/outcome_space.py:
+  drop_shared_excess: No workload stores a mebibyte of outcomes.
 net/statemachine/admin/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/jobs/dispatch.py:

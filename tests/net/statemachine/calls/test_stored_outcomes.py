@@ -12,7 +12,7 @@ import pytest
 
 import tercet
 from tercet.core.auth.values import Identity
-from tercet.net.statemachine.calls import idempotency
+from tercet.net.statemachine.calls import idempotency, outcome_space
 from tercet.net.statemachine.calls.requests import Action, Calls, Options, Request
 from tercet.net.statemachine.calls.sessions import DROPPED
 from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
@@ -184,3 +184,45 @@ def test_small_quota_limits_the_results_of_sessions() -> None:
     calls = [Calls("desk", "report", [f"[{size}]"], 7, [number], 1) for number, size in enumerate(sizes, 1)]
     results = [harness.request(one) for one in calls]
     assert [harness.request(one) for one in calls] == [[DROPPED], *results[1:3], [DROPPED]]
+
+
+def users_with_outcome(harness: Harness, users: str, key: str = "a") -> str:
+    """Return those of the users who still get the outcome of this key."""
+    return "".join(user for user in users if keyed(harness, key, "report", "[200000]", user) != DROPPED)
+
+
+def test_outcomes_of_all_users_take_a_quarter_of_the_quota_even_within_one_second() -> None:
+    harness = Harness(Desk)
+    harness.quota_bytes = 8 << 20  # 2 MiB for all users, which is 10 outcomes
+    modest = keyed(harness, "a", user="modest")
+    users = "abcdefghijklmnopqrst"
+    assert users_with_outcome(harness, users) == users
+    assert len(users_with_outcome(harness, users)) <= 13
+    harness.time += 1
+    assert len(users_with_outcome(harness, users)) == 10
+    assert keyed(harness, "a", user="modest") == modest
+    assert harness.call("add") == 22  # no command has run again
+
+
+def test_largest_holder_of_any_state_machine_gives_way_in_bounded_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outcome_space, "_STEP_KEYS", 1)
+    rows = Harness(Desk).evaluator._rows
+    machines = [idempotency.IdempotencyKeys(rows, name, 8 << 20) for name in "abcdef"]
+    for keys, size in zip(machines, [200, 250, 200, 240, 200, 200], strict=True):
+        for key in "xy":
+            keys.record(idempotency.KeyedCall("", key, "report", ""), b"1" * size * 1000, 0.0, 1)
+    assert [outcome_space.drop_shared_excess(machines, 8 << 20) for _ in range(3)] == [True, True, False]
+    sizes = [sum(keys.outcome_bytes_by_user().values()) // 1000 for keys in machines]
+    assert sizes == [400, 250, 400, 240, 400, 400]
+
+
+def test_next_entry_continues_to_drop_a_shared_excess(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outcome_space, "_STEP_KEYS", 1)
+    harness = Harness(Desk)
+    users = users_with_outcome(harness, "abcdefghijkl")
+    harness.quota_bytes = 8 << 20
+    harness.run()
+    harness.run()
+    assert len(users_with_outcome(harness, users)) == 10
