@@ -111,11 +111,15 @@ def backoff_of(job: JobRow, options: JobOptions) -> float:
 
 
 def _retry_delay(scheduler: Scheduler[K], key: K, job: JobRow) -> float:
+    """Return the backoff of a job. A periodic one waits at most for its next run, and then arrives again."""
     options = scheduler.options
-    delay = backoff_of(job, options)
+    delay_max = inf
     if isinstance(key, str) and key in options.periodic and key in scheduler.header.next_runs:
-        return min(delay, scheduler.header.next_runs[key].due - scheduler.unix_time)
-    return delay
+        delay_max = scheduler.header.next_runs[key].due - scheduler.unix_time
+    if backoff_of(job, options) > delay_max:
+        # Its due time will not tell a bulk action when it has failed, so its number must.
+        job.number = scheduler.header.draw_number()
+    return min(backoff_of(job, options), delay_max)
 
 
 def remove(scheduler: Scheduler[Any], worker_ids: list[int]) -> float:

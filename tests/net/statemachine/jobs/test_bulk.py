@@ -282,3 +282,19 @@ def test_job_that_is_postponed_meanwhile_is_spared() -> None:
     leader.call("postpone", 2)
     *_, last = results
     assert (last["changed"], list(stored(leader).jobs)) == (1, [2])
+
+
+def test_periodic_job_whose_retry_waits_only_for_its_next_run_is_spared() -> None:
+    class Reports(tercet.StateMachine, name="queue"):
+        jobs: tercet.JobTable[str, float] = tercet.job_options(backoff=600, periodic={"a": 100, "b": 100})
+
+    leader = Harness(Reports)
+    advance(leader, 100)
+    join(leader, slots=1)
+    report_all(leader, Ending.FAILED)  # the other job starts
+    [running] = keys_in(leader, "running")
+    results = steps(leader, "delete", state="scheduled")
+    next(results)
+    report_all(leader, Ending.FAILED)
+    *_, last = results
+    assert (last["changed"], keys_in(leader, "scheduled")) == (1, [running])
