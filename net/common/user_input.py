@@ -17,16 +17,17 @@ _CREDENTIALS: Final = (
     # An address without quotes, so its password may extend to the message's last "@".
     re.compile(r"""(//[^/:\s]*:|(?:^|[\s"'=,])[\w.@+-]*:(?!//|\s))(?!\*\*\*@).*(?=@)""", re.DOTALL),
     re.compile(r"(-(?:password|secret|jwt-token)=|-user=[^:\s]*:).+", re.DOTALL),  # a misspelled flag
-    # A cluster's secret, also an incomplete one, but not a hash within a path.
+)
+_SECRETS: Final = (
+    # Also an incomplete one, but not a hash within a path.
     re.compile(r"(\\[nrt]|(?<![/\w]))[0-9a-fA-F]{48,}(?!\w)"),
     re.compile(f"(){SECRET_IN_BASE64}"),
 )
 _QUOTED: Final = re.compile(r"""(?<!\w)(["'])(?:\\.|(?!\1).)*+\1?""", re.DOTALL)
-_PASSWORD_START: Final = re.compile(r":(?!//)")
-#: These two also match a member's ``name=url``. The path of a socket may have both a colon and an "@".
+#: Any colon but that of a known scheme, because a password may start with two slashes.
+_PASSWORD_START: Final = re.compile(r":(?!//)|(?<!http)(?<!https)(?<!unix)(?<!unixs):", re.IGNORECASE)
+#: This also matches a member's ``name=url``. The path of a socket may have both a colon and an "@".
 _SOCKET_FILE: Final = re.compile(r"([^=:]*=)?unixs?:/.*", re.IGNORECASE)
-_WHOLE_URL: Final = re.compile(rf"([^=:]*=)?https?://.*:[0-9]+/?|{_SOCKET_FILE.pattern}", re.IGNORECASE)
-_WHOLE_LOGIN_AND_ADDRESS: Final = re.compile(r"[^:]*:.*@[^@]*:[0-9]+")
 
 
 def split_list(*texts: str) -> tuple[str, ...]:
@@ -51,13 +52,11 @@ def split_addresses(*texts: str) -> tuple[str, ...]:
     """Like ``split_list``, but also raise ``ValueError`` if a separator may be part of a password.
 
     Otherwise, the first half of ``http://name:pass,word@host:1`` would be shown as an invalid address.
+    Valid items prove nothing: ``u:a@b:1,x:y@h:1`` may be one address with the password ``a@b:1,x:y``.
     """
     items = split_list(*texts)
     last = max((n for n, item in enumerate(items) if "@" in item and not _SOCKET_FILE.match(item)), default=0)
-    first = next((n for n, item in enumerate(items[:last]) if _PASSWORD_START.search(item)), last)
-    parts = items[first : last + 1]
-    are_whole = all(map(_WHOLE_URL.fullmatch, parts)) or all(map(_WHOLE_LOGIN_AND_ADDRESS.fullmatch, parts))
-    if len(parts) > 1 and not are_whole:
+    if any(map(_PASSWORD_START.search, items[:last])):
         shown = displayable(repr(",".join(items)))
         raise ValueError(f"invalid addresses {shown}: pass the user and the password as separate settings")
     return items
@@ -75,6 +74,13 @@ def mask_password(value: str) -> str:
     return f"{before[: start.end()]}***@{after}" if start else value
 
 
+def mask_secrets(message: str) -> str:
+    """Return a message with ``***`` in place of all that looks like a cluster's secret."""
+    for pattern in _SECRETS:
+        message = pattern.sub(r"\1***", message)
+    return message
+
+
 def check_seconds(name: str, value: object) -> None:
     """Raise ``TypeError`` unless the argument ``name`` is a number, and ``ValueError`` unless it is > 0."""
     if isinstance(value, bool) or not isinstance(value, SupportsFloat):
@@ -90,4 +96,4 @@ def displayable(message: str) -> str:
     message = _QUOTED.sub(lambda value: mask_password(value[0]), message)
     for pattern in _CREDENTIALS:
         message = pattern.sub(r"\1***", message)
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in mask_secrets(message))

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from tercet.net.common.address import read_url
 from tercet.net.common.compatibility import behavior_of
-from tercet.net.common.user_input import displayable
+from tercet.net.common.user_input import displayable, mask_password
 from tercet.net.config.member_config import MemberConfig, ProxyMode
 from tercet.net.telemetry.log import LEVELS
 from tercet.net.telemetry.log_rotation import Rotation, read_rotation
@@ -420,7 +420,7 @@ def _initial_cluster(items: tuple[str, ...], name: str) -> tuple[dict[str, tuple
     try:
         cluster = parse_cluster(items)
     except ValueError as problem:
-        return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
+        return {}, f"error setting up initial cluster: {problem} (--initial-cluster={mask_password(text)})"
     if name not in cluster:
         return cluster, f'couldn\'t find local name "{name}" in the initial cluster configuration ({text})'
     all_urls = [url for urls in cluster.values() for url in urls]

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
+from io import StringIO
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from tercet.net.common.portable import use_utf8_output
@@ -121,6 +122,7 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     from tercet.core.errors import TercetError
     from tercet.net.common.exception_groups import only_leaf
     from tercet.net.common.optional_libraries import LibraryTooOld
+    from tercet.net.common.user_input import displayable, mask_secrets
 
     try:
         with _importing():
@@ -137,7 +139,13 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     try:
         status = command.main(args, prog_name, obj=reporter, standalone_mode=False)
     except click.ClickException as error:
-        error.show()
+        # An unexpected argument may be anything. A parameter's value may only resemble a password, as the
+        # schedule "kill@1:leader,kill@2" does.
+        is_unexpected = error.message.startswith("Got unexpected extra argument")
+        masked = displayable(error.message) if is_unexpected else mask_secrets(error.message)
+        text = StringIO()
+        error.show(text)
+        sys.stderr.write(text.getvalue().replace(error.message, masked))
         status = error.exit_code
     except (OSError, TercetError, BaseExceptionGroup) as error:  # a bad file or an unreachable cluster
         cause = only_leaf(error)

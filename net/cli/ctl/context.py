@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ...common.secret_variables import has_secret
-from ...common.user_input import displayable, mask_password, split_addresses
+from ...common.user_input import displayable, mask_password, mask_secrets, split_addresses
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
@@ -186,7 +186,7 @@ class Context:
             elif value and flag.name == "user":
                 value, _, _password = str(value).partition(":")
             elif flag.name == "endpoints":
-                value = mask_password(value_text(value))
+                value = mask_secrets(mask_password(value_text(value)))
             write_error(f"{variable}={value_text(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
@@ -314,7 +314,12 @@ class Context:
 
 def read_endpoints(*texts: str) -> tuple[str, ...]:
     """Return the endpoints of comma-separated lists, without users and passwords. Raises ``ValueError``."""
-    return tuple(map(_without_user_info, split_addresses(*texts)))
+    endpoints = split_addresses(*texts)
+    if "***" in map(mask_secrets, endpoints):  # every result and error would show it
+        raise ValueError(
+            "an endpoint looks like a secret: pass HOST:PORT, and put the secret in TERCET_SECRET"
+        )
+    return tuple(map(_without_user_info, endpoints))
 
 
 def _without_user_info(endpoint: str) -> str:

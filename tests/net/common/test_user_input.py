@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Callable, Iterator
 
@@ -9,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 import tercet
+from tercet.__main__ import _run
 from tercet.net.cli.ctl.context import Context, read_endpoints
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.errors import Failure
@@ -20,7 +22,21 @@ from tercet.net.config.goflags.parser import Parsed
 from tercet.net.proxies.commands import gateway
 from tercet.net.real.client_world import client_world
 
-MIDDLES = (*",\n /?#=@:'\"[]\\%$", ", ", ",,", "@ ", "' ", '" ', ",x:", "@x,", ",x,", "[x]")
+MIDDLES = (
+    *",\n /?#=@:'\"[]\\%$",
+    ", ",
+    ",,",
+    "@ ",
+    "' ",
+    '" ',
+    ",x:",
+    "@x,",
+    ",x,",
+    "[x]",
+    ",http://",
+    "@x:1,x:",
+    "@x:1,http://x:",
+)
 
 
 def addresses() -> Iterator[str]:
@@ -28,8 +44,8 @@ def addresses() -> Iterator[str]:
     for scheme in ("http://", ""):
         for middle in MIDDLES:
             yield f"{scheme}u:qq{middle}zz@127.0.0.1:1"
-            if scheme or middle != ",x:":  # that would be the two addresses u:4711 and x:zz@...
-                yield f"{scheme}u:4711{middle}zz@127.0.0.1:1"
+            yield f"{scheme}u:4711{middle}zz@127.0.0.1:1"
+        yield f"{scheme}u://qqzz@127.0.0.1:1"
 
 
 def assert_hidden(shown: str) -> None:
@@ -104,8 +120,7 @@ def test_password_without_quotes_is_not_shown_as_a_command(
 @pytest.mark.parametrize(
     "text",
     [
-        "h:1,i:2", "h,u:p@i:2", "http://h:1,http://user@i:2", "a=http://h:1,b=http://user@i:2",
-        "u:p@h:1,u:p@i:2", "h:1,unix:///run/user@1/socket", "unix://socket:0,http://user@i:2",
+        "h:1,i:2", "h,u:p@i:2", "u:p@h:1,i:2", "a=HTTP://h,b=https://user@i:2", "h:1,unix:///run/user@1/socket",
     ],
 )  # fmt: skip
 def test_list_of_whole_addresses_is_split(text: str) -> None:
@@ -126,3 +141,15 @@ def test_user_whose_name_starts_like_a_scheme_is_removed() -> None:
 )
 def test_message_keeps_what_is_no_password(message: str, shown: str) -> None:
     assert displayable(message) == shown
+
+
+@pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
+def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.CaptureFixture[str]) -> None:
+    for line in ("secret {}", "secret http://u:{}qq@h:1", "gateway start --retry-delay={}"):
+        with pytest.raises(SystemExit):
+            _run(line.format(secret).split())
+        assert "***" in (shown := capfd.readouterr().err)
+        assert secret[:16] not in shown
+    with pytest.raises(Failure, match="looks like a secret") as raised:
+        tercetctl(secret)
+    assert secret[:16] not in str(raised.value) + capfd.readouterr().err
