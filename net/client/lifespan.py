@@ -34,9 +34,9 @@ def lifespan(function: Callable[P, AsyncIterator[State]]) -> Callable[P, Abstrac
     only after it has found no member of its cluster for its timeout. A restarted worker accepts the cluster
     that it reaches first; a secret for each cluster prevents a wrong one.
 
-    Both need uvicorn, hypercorn or gunicorn in the main thread. Otherwise, as with ``TestClient``, errors
-    propagate. If a test or a script awaits the server, the process gets no signal. The server then returns,
-    provided that it handles SIGTERM itself.
+    Both need uvicorn, hypercorn, gunicorn, or granian on asyncio. Otherwise, as with ``TestClient``, errors
+    propagate. If a test or a script runs uvicorn or hypercorn, as with ``uvicorn.run``, the process gets no
+    signal: the server returns. Its start is retried only if it runs in the main thread and handles SIGTERM.
 
     Example::
 
@@ -84,7 +84,7 @@ async def _start(
     worker: WebWorker, stack: AsyncExitStack, open_blocks: Callable[[], AbstractAsyncContextManager[State]]
 ) -> State:
     """Enter the blocks, and retry during an outage: uvicorn stops all workers if one fails to start."""
-    if worker.server is None:
+    if worker.server is None or not worker.server.may_retry_start:
         return await stack.enter_async_context(open_blocks())
     sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
     with _recording_signals() as received:

@@ -1,15 +1,16 @@
 """End a web server's worker when its lifespan has failed, so that it does not keep responding with 500.
 
 uvicorn and hypercorn keep serving after a lifespan has raised. gunicorn also serves without one whose startup
-it has cancelled after 30 s. On Trio, hypercorn ends by itself.
+it has cancelled after 30 s. On Trio, hypercorn would stop all workers, and exit with 0.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,6 +49,7 @@ class WebWorker:
         self._task = task
         self._has_stopped = False
         self._error: BaseException | None = None  # with which the task has last closed a client
+        self._was_serving = False  # only on Trio
 
     @classmethod
     def current(cls) -> WebWorker:
@@ -68,6 +70,9 @@ class WebWorker:
                 return cls(None, None)  # an open client must not keep an ordinary task alive
             worker = cls(server, task)
             _CURRENT.set(worker)
+            if loop is None:
+                trio.lowlevel.add_instrument(_OnServing(task, worker._on_serving))
+                trio.lowlevel.add_instrument(_OnExit(task, worker._on_task_exited))
         return worker
 
     def stop(self, cause: BaseException | None) -> None:
@@ -94,12 +99,47 @@ class WebWorker:
         finally:
             MISMATCH_LISTENERS.reset(token)
 
+    # On Trio, clients and members report to the following method. A Trio error does not show what it has
+    # interrupted, so instruments follow the task.
+
+    @contextmanager
+    def noting_error(self, body_error: BaseException | None = None) -> Iterator[None]:
+        """Note the error with which a client or member fails to start, or ends after ``body_error``."""
+        error = body_error
+        try:
+            yield
+        except BaseException as own_error:
+            error = own_error
+            raise
+        finally:
+            if self.server is not None and isinstance(error, Exception):
+                self._error = error
+
+    def _on_serving(self) -> None:
+        self._was_serving = True
+        self._error = None  # the application has handled it
+
+    def _on_task_exited(self) -> None:
+        # A new worker would repeat any other error of the startup.
+        if self._error is not None and (self._was_serving or is_outage(self._error)):
+            self.stop(self._error)
+
     # On asyncio, the bridge reports to the following methods. The worker stops once the task has cleaned up.
 
-    def on_block_lost(self, owner: asyncio.Task[Any]) -> None:
-        """Note that a lost block is about to cancel ``owner``. During its startup, that may still recover."""
-        if owner is self._task and is_serving(awaited_frames(owner.get_coro())):
-            self._stop_after_task()
+    @classmethod
+    def on_block_lost(cls, owner: asyncio.Task[Any], context: Context) -> None:
+        """Note that a lost block is about to cancel ``owner``. During its startup, that may still recover.
+
+        Args:
+            context: The one in which ``owner`` has entered the block.
+        """
+        frames = list(awaited_frames(owner.get_coro()))
+        if not is_serving(frames):
+            return
+        worker = context.get(_CURRENT)
+        if worker is None or worker._task is not owner:  # a script has opened the client before its server
+            worker = cls(find_server(owner.get_loop(), frames), owner)
+        worker._stop_after_task()
 
     def on_client_closed(self, error: BaseException | None) -> None:
         """Note the error with which a client or member has ended, or has failed to start."""
@@ -120,6 +160,32 @@ class WebWorker:
         # The task returns if the application has handled the error, or if the server exits with an error.
         if task.cancelled() or task.exception() is not None:
             self.stop(self._error)
+
+
+@dataclass(eq=False)
+class _OnServing(trio.abc.Instrument):
+    """Calls a function once the task of a lifespan waits for the shutdown."""
+
+    task: trio.lowlevel.Task
+    function: Callable[[], None]
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        if task is self.task and is_serving(awaited_frames(task.coro)):
+            trio.lowlevel.remove_instrument(self)
+            self.function()
+
+
+@dataclass(eq=False)
+class _OnExit(trio.abc.Instrument):
+    """Calls a function when a task has ended, before its nursery passes its error on."""
+
+    task: trio.lowlevel.Task
+    function: Callable[[], None]
+
+    def task_exited(self, task: trio.lowlevel.Task) -> None:
+        if task is self.task:
+            trio.lowlevel.remove_instrument(self)
+            self.function()
 
 
 def _has_interrupted_serving(error: BaseException | None) -> bool:

@@ -5,24 +5,29 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+import socket
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from types import FunctionType
 from typing import Any, cast
 from unittest.mock import Mock
 
 import hypercorn.asyncio
+import hypercorn.trio
 import pytest
 import trio
+import trio.testing
 import uvicorn
+import uvloop
 from gunicorn.asgi.lifespan import LifespanManager
 from starlette.applications import Starlette
 
 import tercet
-from tercet.net.client import web_server
-from tercet.net.client.bridges.asyncio_bridge import AsyncioScope
+from tercet.net.client import web_server, web_worker
+from tercet.net.client.bridges.asyncio_bridge import AsyncioProxy, AsyncioScope
 from tercet.net.client.rpc.cluster_connector import MISMATCH_LISTENERS
 from tercet.net.client.web_server import WebServer, find_server
 
@@ -47,6 +52,13 @@ class Block:
     async def _raise_when_lost(self) -> None:
         await self._lost.wait()
         raise KeyError("lost")
+
+    @asynccontextmanager
+    async def inner_block(self) -> AsyncIterator[Callable[[], object]]:
+        """Hold a further block in the same thread, as a client holds a lock. Yield how to lose it."""
+        inner = Block()
+        async with AsyncioProxy(self._scope.thread, inner._hold()):
+            yield partial(self._scope.thread.on_trio, inner._lost.set)
 
     async def __aenter__(self) -> Block:
         await self._scope.__aenter__()
@@ -120,7 +132,7 @@ def application(lifespan: Callable[[object], AsyncIterator[None]]) -> Any:
 def run_lifespan(monkeypatch: pytest.MonkeyPatch, lifespan: Any, *, shuts_down: bool = False) -> Mock:
     """Run a lifespan to its end, as gunicorn does. Return the function that ends the server."""
     end = Mock()
-    monkeypatch.setattr(web_server, "_embedded_server", lambda _: WebServer(end))
+    monkeypatch.setattr(web_server, "_end_embedded_server", end)
 
     async def main() -> None:
         manager = LifespanManager(application(lifespan), Mock())
@@ -130,6 +142,7 @@ def run_lifespan(monkeypatch: pytest.MonkeyPatch, lifespan: Any, *, shuts_down: 
             await manager.shutdown()
         done, _ = await asyncio.wait([manager._task], timeout=TIMEOUT)
         assert done
+        await asyncio.sleep(0)  # the end of the server is a callback
 
     asyncio.run(main())
     return end
@@ -168,25 +181,202 @@ def test_only_the_client_of_a_lifespan_reports_a_mismatch(monkeypatch: pytest.Mo
     run_lifespan(monkeypatch, connects, shuts_down=True).assert_called_once()
 
 
+def uvicorn_server(app: Any) -> uvicorn.Server:
+    return uvicorn.Server(uvicorn.Config(app, port=0, log_config=None, ws="none"))
+
+
 async def serve_with_uvicorn(app: Any) -> None:
-    await uvicorn.Server(uvicorn.Config(app, port=0, log_config=None, ws="none")).serve()
+    await uvicorn_server(app).serve()
 
 
-async def serve_with_hypercorn(app: Any) -> None:
+async def serve_with_hypercorn(app: Any, **options: Any) -> None:
     with pytest.raises(hypercorn.utils.LifespanFailureError):
-        await hypercorn.asyncio.serve(app, hypercorn.Config.from_mapping(bind="127.0.0.1:0"))
+        await hypercorn.asyncio.serve(app, hypercorn.Config.from_mapping(bind="127.0.0.1:0"), **options)
 
 
-@pytest.mark.parametrize("serve", [serve_with_uvicorn, serve_with_hypercorn])
-def test_server_of_a_test_returns_without_a_signal(
-    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, serve: Callable[[Any], Awaitable[None]]
-) -> None:
-    # hypercorn's handlers end with its event loop, which then installs the default ones.
-    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM)))
+async def serve_until_a_trigger(app: Any) -> None:
+    await serve_with_hypercorn(app, shutdown_trigger=asyncio.Event().wait)
+
+
+def run_in_thread(main: Coroutine[Any, Any, None]) -> None:
+    with ThreadPoolExecutor() as threads:
+        threads.submit(asyncio.run, main).result()
+
+
+@pytest.fixture
+def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Makes the test look like a script, and checks that it gets no signal."""
+    monkeypatch.setattr(web_server, "_TEST_RUNNERS", frozenset())
     raise_signal = Mock()
     monkeypatch.setattr(signal, "raise_signal", raise_signal)
-    asyncio.run(asyncio.wait_for(serve(application(loses_its_block)), TIMEOUT))
+    # hypercorn's handlers end with its event loop, which then installs the default ones.
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
     raise_signal.assert_not_called()
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize(
+    ("serve", "run"),
+    [
+        (serve_with_uvicorn, asyncio.run),
+        (serve_with_uvicorn, run_in_thread),
+        (serve_with_hypercorn, asyncio.run),
+        (serve_with_hypercorn, uvloop.run),
+        (serve_until_a_trigger, asyncio.run),
+    ],
+)
+def test_server_of_a_script_returns_without_a_signal(serve: Any, run: Any) -> None:
+    run(asyncio.wait_for(serve(application(loses_its_block)), TIMEOUT))
+
+
+@pytest.mark.usefixtures("script")
+def test_uvicorn_run_returns_without_a_signal() -> None:
+    uvicorn.run(application(loses_its_block), port=0, log_config=None, ws="none")
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize("serve", [serve_with_uvicorn, serve_until_a_trigger])
+def test_other_servers_of_the_loop_continue(serve: Any) -> None:
+    async def main() -> None:
+        other_uvicorn = uvicorn_server(Starlette())
+        stop = asyncio.Event()
+        config = hypercorn.Config.from_mapping(bind="127.0.0.1:0")
+        async with asyncio.timeout(TIMEOUT), asyncio.TaskGroup() as tasks:
+            failing = tasks.create_task(serve(application(loses_its_block)))
+            tasks.create_task(other_uvicorn.serve())
+            other_hypercorn = tasks.create_task(
+                hypercorn.asyncio.serve(cast("Any", Starlette()), config, shutdown_trigger=stop.wait)
+            )
+            await failing
+            assert not other_uvicorn.should_exit
+            assert not other_hypercorn.done()
+            other_uvicorn.should_exit = True
+            stop.set()
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("script")
+def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it() -> None:
+    async def main() -> None:
+        async with asyncio.timeout(TIMEOUT), Block() as client:
+
+            async def lifespan(_: object) -> AsyncIterator[None]:
+                async with client.inner_block() as lose:
+                    soon_after_startup(lose)
+                    yield
+
+            await serve_with_uvicorn(application(lifespan))
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize(
+    ("serve", "run", "attempts"),
+    [
+        (serve_with_uvicorn, asyncio.run, 2),
+        (serve_with_uvicorn, run_in_thread, 1),
+        (serve_until_a_trigger, asyncio.run, 1),
+    ],
+)
+def test_start_is_retried_only_if_a_signal_could_end_that(
+    monkeypatch: pytest.MonkeyPatch, serve: Any, run: Any, attempts: int
+) -> None:
+    monkeypatch.setattr("tercet.net.client.lifespan._RETRY_SECONDS", 0)
+    # Only the handler tells these cases apart in the main thread, and only the thread in the other one.
+    signal.signal(signal.SIGTERM, Mock() if run is run_in_thread else signal.SIG_DFL)
+    start = Mock(side_effect=[tercet.Unavailable(), KeyError()])
+
+    @tercet.lifespan
+    async def lifespan(_: object) -> AsyncIterator[None]:
+        yield start()
+
+    with suppress(SystemExit):  # uvicorn's response to a failed start
+        run(serve(Starlette(lifespan=lifespan)))
+    assert start.call_count == attempts
+
+
+@asynccontextmanager
+async def connect_during_outage(**options: Any) -> AsyncIterator[None]:
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        async with tercet.connect(f"127.0.0.1:{closed_port.getsockname()[1]}", **options):
+            yield
+
+
+async def fail_soon(error: Exception) -> None:
+    await trio.testing.wait_all_tasks_blocked()
+    raise error
+
+
+async def fails_while_serving(_: object) -> AsyncIterator[None]:
+    async with connect_during_outage(), trio.open_nursery() as nursery:
+        nursery.start_soon(fail_soon, KeyError())
+        yield
+
+
+async def fails_at_the_start(error: Exception, _: object) -> AsyncIterator[None]:
+    async with connect_during_outage():
+        await fail_soon(error)
+        yield
+
+
+async def cannot_log_in(_: object) -> AsyncIterator[None]:
+    async with connect_during_outage(user="u", password="p", timeout=0.01):
+        yield
+
+
+async def handles_an_outage(_: object) -> AsyncIterator[None]:
+    with suppress(tercet.Unavailable):
+        async with connect_during_outage():
+            raise tercet.Unavailable
+    async with connect_during_outage():
+        yield
+
+
+def run_on_trio(monkeypatch: pytest.MonkeyPatch, lifespan: Any, *, shuts_down: bool = False) -> Mock:
+    """Run hypercorn on Trio to its end. Return the function that ends its worker."""
+    end = Mock()
+    monkeypatch.setattr(web_worker, "find_server", lambda _: WebServer(end))
+    config = hypercorn.Config.from_mapping(bind="127.0.0.1:0")
+    trigger = trio.lowlevel.checkpoint if shuts_down else partial(trio.sleep, TIMEOUT)
+    with suppress(ExceptionGroup):
+        trio.run(partial(hypercorn.trio.serve, application(lifespan), config, shutdown_trigger=trigger))
+    return end
+
+
+@pytest.mark.parametrize(
+    ("lifespan", "ends"),
+    [
+        (fails_while_serving, 1),
+        (partial(fails_at_the_start, tercet.Unavailable()), 1),
+        (partial(fails_at_the_start, KeyError()), 0),
+        (cannot_log_in, 1),
+        (handles_an_outage, 0),
+    ],
+)
+def test_worker_on_trio_ends_only_if_a_new_one_may_succeed(
+    monkeypatch: pytest.MonkeyPatch, lifespan: Any, ends: int
+) -> None:
+    end = run_on_trio(monkeypatch, lifespan, shuts_down=lifespan is handles_an_outage)
+    assert end.call_count == ends
+
+
+@pytest.mark.costly
+def test_worker_on_trio_ends_after_its_member_has_failed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async def embeds(_: object) -> AsyncIterator[None]:
+        async with tercet.member("n1", data_dir=tmp_path, listen_client_urls=[], listen_peer_urls=[]) as db:
+            fail = cast("Any", db)._rpc._fail_member
+            trio.lowlevel.current_trio_token().run_sync_soon(fail, KeyError())
+            yield
+
+    run_on_trio(monkeypatch, embeds).assert_called_once()
 
 
 def call_from(callers: list[str], function: Callable[[], Any]) -> Any:
@@ -198,16 +388,27 @@ def call_from(callers: list[str], function: Callable[[], Any]) -> Any:
     return function()
 
 
+UVICORN = "uvicorn.lifespan.on:LifespanOn.main"
+HYPERCORN = "hypercorn.trio.lifespan:Lifespan.handle_lifespan"
+
+
 @pytest.mark.parametrize(
     ("callers", "is_test", "end"),
     [
-        ("uvicorn.main:run uvicorn.lifespan.on:LifespanOn.main", False, signal.raise_signal),
-        ("uvicorn.main:run uvicorn.lifespan.on:LifespanOn.main", True, None),
-        ("multiprocessing:_main uvicorn.lifespan.on:LifespanOn.main", False, signal.raise_signal),
-        ("multiprocessing:_main hypercorn.trio.lifespan:Lifespan.handle_lifespan", False, os._exit),
-        ("hypercorn.trio.lifespan:Lifespan.handle_lifespan", False, signal.raise_signal),
-        ("uvicorn.main:run uvicorn.protocols.http:RequestResponseCycle.run_asgi", False, None),
-        ("uvicorn.main:run asgi_lifespan:LifespanManager.run_app", False, None),
+        (f"uvicorn.main:main uvicorn.main:run {UVICORN}", False, signal.raise_signal),
+        (f"uvicorn.main:main uvicorn.main:run {UVICORN}", True, None),
+        (f"uvicorn.main:run {UVICORN}", False, None),
+        (
+            f"multiprocessing:_main uvicorn._subprocess:subprocess_started {UVICORN}",
+            False,
+            signal.raise_signal,
+        ),
+        (f"gunicorn.arbiter:Arbiter.spawn_worker {UVICORN}", False, signal.raise_signal),
+        ("granian.server.mp:wrapped granian.asgi._impl:_LifespanProtocol.handle", False, signal.raise_signal),
+        (f"multiprocessing:_main {HYPERCORN}", False, os._exit),
+        (HYPERCORN, False, None),
+        ("uvicorn.main:main uvicorn.protocols.http:RequestResponseCycle.run_asgi", False, None),
+        ("uvicorn.main:main asgi_lifespan:LifespanManager.run_app", False, None),
     ],
 )
 def test_only_the_process_of_a_server_is_ended(
@@ -220,10 +421,3 @@ def test_only_the_process_of_a_server_is_ended(
     assert (server and server.end.func) is end
     with ThreadPoolExecutor() as threads:
         assert threads.submit(find).result() is None
-
-
-def test_script_that_awaits_its_server_gets_no_signal(
-    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> None:
-    monkeypatch.setattr(web_server, "_TEST_RUNNERS", frozenset())
-    test_server_of_a_test_returns_without_a_signal(monkeypatch, request, serve_with_uvicorn)
