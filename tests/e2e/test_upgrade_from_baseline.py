@@ -8,8 +8,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 import trio
@@ -19,10 +21,11 @@ from tercet.core import __version__
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.revision_raise import ROUNDED_MIN
 
-from tests.support.e2e import running_jobs, shop
+from tests.support.e2e import running_calls, running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.e2e.running_calls import Amount, Currency, Ledger, Posted
 from tests.support.e2e.running_jobs import Deliveries
 from tests.support.e2e.samples import use_peers
 from tests.support.e2e.shop import Shop
@@ -208,43 +211,74 @@ def test_embedded_members_at_an_older_apply_version_lose_no_write(baseline: Path
 
 
 @contextmanager
-def working(build: Path, node: str, cluster: Cluster) -> Iterator[None]:
-    """Run a worker of ``Deliveries`` in a process of a build."""
+def running(program: ModuleType, baseline: Path, cluster: Cluster) -> Iterator[None]:
+    """Run a client program in two processes: "old" with the baseline, and "new" with this build."""
     endpoints = [member.endpoint for member in cluster.members]
-    command = [str(build), "-P", running_jobs.__file__, node, *endpoints]
-    with subprocess.Popen(command, env=environment()) as worker:
-        try:
-            yield
-            assert worker.poll() is None
-        finally:
-            worker.kill()
+    with ExitStack() as stack:
+        processes = []
+        for node, build in (("old", baseline), ("new", CURRENT)):
+            command = [str(build), "-P", str(program.__file__), node, *endpoints]
+            process = stack.enter_context(subprocess.Popen(command, env=environment()))
+            stack.callback(process.kill)
+            processes.append(process)
+        yield
+        assert [process.poll() for process in processes] == [None, None]
 
 
-def test_standalone_members_lose_no_write_and_run_jobs_on_workers_of_both_builds(
+def wait_for_both_builds(what: str, read_counts: Callable[[], dict[str, int]]) -> None:
+    """Wait until the counts of the nodes "old" and "new" have each grown by 3."""
+    before = read_counts()
+
+    def have_grown() -> bool:
+        counts = read_counts()
+        return all(counts.get(node, 0) >= before.get(node, 0) + 3 for node in ("old", "new"))
+
+    wait_until(what, have_grown)
+
+
+async def repeat_first_calls(endpoint: str) -> list[Posted]:
+    """Repeat the first two calls of the node "old", which have their arguments by position and by name."""
+    async with tercet.connect(endpoint, timeout=TIMEOUT) as db:
+        return [await running_calls.post(db, "old", index) for index in range(2)]
+
+
+def test_standalone_members_keep_the_calls_jobs_timers_and_keys_of_both_builds(
     baseline: Path, tmp_path: Path
 ) -> None:
-    flags = (*MACHINE_FLAGS, "--machine", f"{running_jobs.__file__}:Deliveries")
+    flags = (
+        *MACHINE_FLAGS,
+        *("--machine", f"{running_jobs.__file__}:Deliveries"),
+        *("--machine", f"{running_calls.__file__}:Ledger"),
+    )
     cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", *flags))
     members = cluster.members
 
-    def lead_until_both_workers_finish_jobs(leader: Member) -> None:
+    def lead_until_both_builds_progress(leader: Member) -> None:
         cluster.elect(leader)
         with connect(*members) as db:
-            before = db.call(Deliveries.finished_by_node)
-            wait_until(
-                f"both workers finish jobs under {leader.name}",
-                lambda: all(
-                    count > before[node] + 2 for node, count in db.call(Deliveries.finished_by_node).items()
-                ),
-            )
+            wait_for_both_builds(f"jobs under {leader.name}", lambda: db.call(Deliveries.finished_by_node))
+            wait_for_both_builds(f"calls under {leader.name}", lambda: db.call(Ledger.posted_by_node))
 
-    with cluster, working(baseline, "old", cluster), working(CURRENT, "new", cluster):
+    with cluster, running(running_jobs, baseline, cluster), running(running_calls, baseline, cluster):
         with connect(*members) as db:
             db.call(Deliveries.start, ["old", "new"])
-        upgrade_with_a_rollback(cluster, baseline, lead_until_both_workers_finish_jobs)
+            db.call(Ledger.schedule)
+            wait_for_both_builds("the baseline stores keys", lambda: db.call(Ledger.posted_by_node))
+            events = (event for _, event in db.subscribe(Ledger, Posted, since=0))
+            first_results = list(islice((event for event in events if event.node == "old"), 2))
+        upgrade_with_a_rollback(cluster, baseline, lead_until_both_builds_progress)
+
+        assert trio.run(repeat_first_calls, members[0].endpoint) == first_results
         with connect(*members) as db:
+            with pytest.raises(tercet.IdempotencyKeyReused):
+                db.call(Ledger.post, "old", Amount(0, Currency.EUR), idempotency_key="old 0")
             db.call(Deliveries.stop)
+            fired_count = len(db.call(Ledger.fired_timers))
+            wait_until("this build fires a timer", lambda: len(db.call(Ledger.fired_timers)) > fired_count)
+            fired = db.call(Ledger.fired_timers)
+            assert fired == [(index, -index) for index in range(len(fired))]
             wait_until("the table is empty", lambda: not db.call(Deliveries.unfinished))
+            wait_for_both_builds("calls at the new apply version", lambda: db.call(Ledger.posted_by_node))
 
 
 QUEUE_WITHOUT_JOBS = """

@@ -84,7 +84,7 @@ def unavailability_error(groups: Mapping[str, Group], machine: str) -> RpcReject
 
 
 def generation_of(groups: Mapping[str, Group], machine: str) -> int:
-    """Return a number from 1 that rises with each operation on a name, which may reuse event numbers."""
+    """Return a number from 1 that rises with each operation on a name, which may undo events."""
     rows = groups.get(GENERATIONS)
     row = rows.get(machine.encode()) if rows else None
     return 1 if row is None else msgspec.msgpack.decode(row, type=int)
