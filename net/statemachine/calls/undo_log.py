@@ -44,9 +44,9 @@ class UndoLog:
             self.save(roots)
             yield
         except BaseException:
-            while len(self._steps) > position:
-                restore, value, state = self._steps.pop()
+            for restore, value, state in reversed(self._steps[position:]):
                 restore(value, state)
+            del self._steps[position:]
             self._saved = {}  # their steps are gone, but an enclosing savepoint may need them again
             raise
         finally:
@@ -67,57 +67,50 @@ class UndoLog:
         """Record the contents of each mutable object in ``values``, at any depth."""
         if not self._open_savepoints:
             return
+        saved = self._saved
         pending = list(values)
-        while pending:
-            value = pending.pop()
-            if type(value) not in _PRIMITIVES and id(value) not in self._saved:
-                self._saved[id(value)] = value
-                pending += self._save_object(value)
+        for value in pending:  # the loop appends the objects that it finds
+            kind: Any = type(value)
+            if kind not in _PRIMITIVES and id(value) not in saved:
+                saved[id(value)] = value
+                pending += _saver_of(kind)(self, value)
 
-    def _save_object(self, value: Any) -> Iterable[object]:
-        """Record the contents of one object, and return the objects in it that need saving too."""
-        kind: Any = type(value)
-        if kind is Table:
-            self._save_table(value)
-            return ()
-        if isinstance(value, dict):
-            self._steps.append((_restore_dict, value, value.copy()))
-            return value.values()
-        if isinstance(value, (list, bytearray)):
-            self._steps.append((_restore_sequence, value, value.copy()))
-            return value
-        if isinstance(value, set):
-            self._steps.append((_restore_set, value, value.copy()))
-            return value
-        if isinstance(value, (tuple, frozenset)):
-            return value
-        if isinstance(value, FROZEN_DICT):
-            return list(value.values())
-        if _is_record(kind):
-            return self._save_attributes(value)
-        return ()
+    # Each of these records the contents of one object, and returns the objects in it that need saving too.
 
-    def _save_attributes(self, value: Any) -> list[object]:
-        """Record which object each attribute has, and return those objects."""
+    def _save_dict(self, value: dict[Any, Any]) -> Iterable[object]:
+        self._steps.append((_restore_dict, value, value.copy()))
+        return value.values()
+
+    def _save_sequence(self, value: list[Any]) -> Iterable[object]:
+        self._steps.append((_restore_sequence, value, value.copy()))
+        return value
+
+    def _save_set(self, value: set[Any]) -> Iterable[object]:
+        self._steps.append((_restore_set, value, value.copy()))
+        return value
+
+    def _save_instance_dict(self, value: object) -> Iterable[object]:
+        attributes = value.__dict__.copy()
+        self._steps.append((_restore_instance_dict, value, attributes))
+        return attributes.values()
+
+    def _save_slots(self, value: object) -> Iterable[object]:
         kind: Any = type(value)
-        attributes = []
-        for slot in _slots_of(kind):
-            attribute = getattr(value, slot.__name__, _MISSING)
-            self._steps.append((_restore_slot, value, (slot, attribute)))
-            attributes.append(attribute)
+        attributes = [getattr(value, slot.__name__, _MISSING) for slot in _slots_of(kind)]
+        self._steps.append((_restore_slots, value, attributes))
         if kind.__dictoffset__:
-            self._steps.append((_restore_instance_dict, value, vars(value).copy()))
-            attributes += vars(value).values()
+            return [*attributes, *self._save_instance_dict(value)]
         return attributes
 
-    def _save_table(self, table: Table[Any, Any]) -> None:
+    def _save_table(self, table: Table[Any, Any]) -> Iterable[object]:
         table._live_values = self.journal(table._live_values)
         table._deleted_keys = self.journal(table._deleted_keys)
         # Otherwise each failing command that scans the table would sort the same new keys again.
         if table._pending_order_changes:
             table._apply_order_changes()
-        self._steps.append((_restore_dict, table._pending_order_changes, {}))
-        self._save_attributes(table)
+        self._save_dict(table._pending_order_changes)
+        self._save_slots(table)
+        return ()
 
 
 class Journal(dict[Any, Any]):
@@ -149,8 +142,24 @@ class Journal(dict[Any, Any]):
 
 
 @lru_cache(1024)
-def _is_record(kind: Any) -> bool:
-    return record_of(kind) is not None
+def _saver_of(kind: Any) -> Callable[[UndoLog, Any], Iterable[object]]:
+    """Return the function that saves the instances of a class."""
+    if kind is Table:
+        return UndoLog._save_table
+    if issubclass(kind, dict):
+        return UndoLog._save_dict
+    if issubclass(kind, list | bytearray):
+        return UndoLog._save_sequence
+    if issubclass(kind, set):
+        return UndoLog._save_set
+    if issubclass(kind, tuple | frozenset):
+        return lambda _, value: value
+    if issubclass(kind, FROZEN_DICT):
+        return lambda _, value: value.values()
+    if record_of(kind) is None:
+        return lambda *_: ()
+    has_only_dict = kind.__dictoffset__ and not _slots_of(kind)
+    return UndoLog._save_instance_dict if has_only_dict else UndoLog._save_slots
 
 
 @lru_cache(1024)
@@ -160,17 +169,20 @@ def _slots_of(kind: Any) -> list[MemberDescriptorType]:
     return [member for member in members if isinstance(member, MemberDescriptorType)]
 
 
-def _restore_slot(value: object, state: tuple[MemberDescriptorType, object]) -> None:
-    slot, attribute = state
-    if attribute is _MISSING:
-        with suppress(AttributeError):  # it is still unassigned
-            slot.__delete__(value)
-    else:
-        slot.__set__(value, attribute)
+def _restore_slots(value: object, attributes: list[object]) -> None:
+    kind: Any = type(value)
+    for slot, attribute in zip(_slots_of(kind), attributes, strict=True):
+        if attribute is _MISSING:
+            with suppress(AttributeError):  # it is still unassigned
+                slot.__delete__(value)
+        else:
+            slot.__set__(value, attribute)
 
 
 def _restore_instance_dict(value: object, attributes: dict[str, Any]) -> None:
-    _restore_dict(vars(value), attributes)  # Pydantic's ``validate_assignment`` replaces that dict
+    current = value.__dict__  # Pydantic's ``validate_assignment`` may have replaced it
+    current.clear()
+    current.update(attributes)
 
 
 def _restore_dict(value: dict[Any, Any], saved: dict[Any, Any]) -> None:

@@ -313,6 +313,34 @@ def test_loops_of_the_outer_command_continue() -> None:
     assert Bank().apply(script(visit)) == [2, 3, 4, 5, 0, 1, 2]
 
 
+def test_arguments_are_restored() -> None:
+    class Notes(tercet.StateMachine):
+        @tercet.command
+        def inner(self, first: list[int], second: list[int]) -> None:
+            first.append(1)
+            second.append(2)
+            raise tercet.Rejected("no")
+
+        @tercet.command
+        def outer(self, first: list[int], second: list[int]) -> list[int]:
+            with suppress(tercet.Rejected):
+                self.inner(first, second=second)
+            return first + second
+
+    assert Notes().outer([7], [8]) == [7, 8]
+
+
+def test_copy_of_a_table_after_a_rollback_is_independent() -> None:
+    def change_copy(bank: Bank) -> None:
+        bank.accounts[1] = Account()
+        bank.pay_all([200])
+        deepcopy(bank.accounts)[1].cents = 5
+
+    bank = Bank()
+    bank.apply(script(change_copy))
+    assert bank.accounts[1] == Account()
+
+
 def test_timer_rolls_back_its_inner_command() -> None:
     member = Harness(Bank)
     member.call("apply", script(lambda bank: bank.set_timer("pay", 0, bank.pay_all, [200, 1])))
