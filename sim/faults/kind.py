@@ -32,9 +32,9 @@ Subject: TypeAlias = Literal[
 class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True, omit_defaults=True):
     """One fault, which starts at a time or at an event. See ``docs/faults.md`` for the kinds.
 
-    The events "call", "return" and "await", and the failpoints ``adopt.*``, need a simulated test. A mark
-    that no member can reach, such as "configuration joint", is rejected. A command of an authenticated user
-    counts as "entry AS_USER".
+    The events "call", "return", "await", "change" and "message", and the failpoints ``adopt.*``, need a
+    simulated test. A mark that no member can reach, such as "configuration joint", is rejected. A command of
+    an authenticated user counts as "entry AS_USER".
 
     Example::
 
@@ -52,8 +52,11 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
             truncated". "" starts the fault at ``at``, and leaves the remaining fields unused. "call" is right
             before a request to an embedded member starts, and "return" right before its result arrives.
             "await" is right after a task of ``spread`` or ``work`` begins to wait at another line.
-        host: Count only the events of this host. "" counts those of all members.
-        peer: Count only the messages to or from this host. "" counts all.
+            "change" is a change of an exposed field, in a test with an invariant. "message" is a send.
+        host: Count only the events of this host. "" counts those of all members. "a|b|c" counts those of
+            three hosts, and the targets "peer1" and "peer2" are then the two that follow "self".
+        peer: Count only the messages to or from this host. "" counts all. For "change", it is a field such
+            as "log" or "role=leader". For "message", it is the first two words, joined by a hyphen.
         count: The fault starts at this occurrence of the event, from 1.
         lag: The ms between the event and the fault. With 0, a fault that acts on messages applies to the
             triggering send. Any other fault starts when a file call returns, at the host's next call, or
@@ -112,6 +115,7 @@ class Trait(Flag):
     GRACE_PERIOD = auto()  # stops programs, and its amount is the time in which they may shut down
     OPTIONAL_AMOUNT = auto()  # the amount 0 selects a default
     ADDS_MEMBER = auto()  # other faults may target the new member
+    MOVES = auto()  # ends the previous fault of its kind
 
 
 class Kind(msgspec.Struct, frozen=True):

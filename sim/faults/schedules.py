@@ -8,6 +8,8 @@ hosts are joined with ``/``. A trigger follows ``~``:
   right before its third send.
 - ``power-cut@500+60:self~log-truncated1+1`` names a coverage mark, with hyphens for spaces. Without a host, a
   trigger counts the events of all members.
+- ``moving-cut@0+900:self/peer1~change2:a|b|c/role=leader`` cuts the second new leader among a, b and c off
+  from the next of these hosts.
 
 A fault that cannot fire would make a run pass without testing anything, so it is an error.
 """
@@ -22,7 +24,16 @@ from typing import Final
 from tercet.core.suggest import unknown_name_message
 
 from .catalog import KINDS, LEADER, Fault, Schedule
-from .triggers import EVENTS, IMPOSSIBLE_EVENTS, OTHER, SELF, TEST_EVENTS
+from .triggers import (
+    ANY_OF,
+    CUE_EVENTS,
+    EVENTS,
+    IMPOSSIBLE_EVENTS,
+    OTHER,
+    SELF,
+    TEST_EVENTS,
+    peer_placeholders,
+)
 
 #: The events by their names in the text form.
 _EVENTS_BY_TEXT: Final = {event.replace(" ", "-"): event for event in (*EVENTS, *IMPOSSIBLE_EVENTS)}
@@ -148,7 +159,7 @@ def _trigger_problem(fault: Fault, events: Collection[str]) -> str:
         )
     if fault.count < 1 or fault.lag < 0:
         return f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}"
-    if fault.peer and fault.event not in ("send", "receive"):
+    if fault.peer and fault.event not in ("send", "receive", *CUE_EVENTS):
         return "only a send or a receive has a peer"
     if fault.is_before and not _can_precede_its_event(fault):
         return (
@@ -188,8 +199,11 @@ def _host_problem(fault: Fault, hosts: Collection[str] | None) -> str:
         return "its trigger needs a host, because the run has no members"
     if LEADER in (fault.host, fault.peer):
         return f'a trigger cannot count the events of "{LEADER}"; omit the host to count those of all members'
-    targets = [name for name in fault.targets if name not in (SELF, OTHER)]
-    trigger_hosts = [name for name in (fault.host, fault.peer) if name]
+    trigger_hosts = fault.host.split(ANY_OF) if fault.host else []
+    placeholders = (SELF, OTHER, *peer_placeholders(len(trigger_hosts)))
+    targets = [name for name in fault.targets if name not in placeholders]
+    if fault.peer and fault.event not in CUE_EVENTS:
+        trigger_hosts.append(fault.peer)
     for name in (*targets, *trigger_hosts):
         if name not in hosts:
             return unknown_name_message("host", name, hosts)

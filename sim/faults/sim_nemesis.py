@@ -14,13 +14,15 @@ from ..world.link import MessageFault
 from ..world.world import SimWorld
 from .catalog import KINDS, Fault, Trait, has_trait
 from .nemesis import Nemesis, OperatorInjector
-from .triggers import OTHER, SELF
+from .triggers import OTHER, SELF, peers_by_placeholder
 
 _ACTIONS: Final = {
     "send": "sends to {peer}",
     "receive": "receives from {peer}",
     "write": "writes to its disk",
     "sync": "begins an fsync",
+    "change": "changes {peer}",
+    "message": 'sends "{peer}"',
 }
 _MS: Final = 1_000_000
 
@@ -53,7 +55,7 @@ class SimNemesis(Nemesis):
             action = _ACTIONS[event].format(peer=peer) if event in _ACTIONS else f'reaches "{event}"'
             if fault.is_before and event == "send":
                 self._fire_before_send(fault, peer)
-            elif has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:
+            elif has_trait(fault, Trait.ON_SEND) and event in ("send", "message") and not fault.lag:
                 # Start now, so that the fault applies to the triggering message.
                 cause = f"as {host} {action}" if len(fault.targets) == 1 else ""
                 self._begin_triggered(fault, cause, caller=None)
@@ -73,7 +75,8 @@ class SimNemesis(Nemesis):
             host_by_placeholder[OTHER] = members[next_position % len(members)]
         resolved = []
         for fault in due:
-            targets = tuple(host_by_placeholder.get(name, name) for name in fault.targets)
+            hosts = host_by_placeholder | peers_by_placeholder(fault, host)
+            targets = tuple(hosts.get(name, name) for name in fault.targets)
             resolved.append(replace(fault, host=host, targets=targets))
             self._positions[resolved[-1]] = self._positions[fault]
         return resolved

@@ -82,7 +82,7 @@ def _find_evidence_of_leak(
     # There is no pytest command, or it could not run the test. So look for evidence in this interpreter, by
     # repeating the search's first run. If that passed then and fails now, some state has changed in between.
     # The first run had no faults, so this explains only a failure that has none either.
-    failure_has_faults = bool(failure.plan.schedule)
+    failure_has_faults = bool(failure.plan.schedule or failure.storm_faults)
     if has_first_run_passed and not failure_has_faults:
         first_plan = TestPlan(seed=0)
         if run_plan(first_plan).error:

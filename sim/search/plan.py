@@ -9,6 +9,9 @@ that line for the third time. ``stall-thread:`` and ``stall-process:`` have the 
 
 With ``7,posix``, a power cut may lose everything that POSIX allows, and not only what ext4 or XFS can lose.
 
+``7,stable,storm:...`` lets a storm choose faults during the run (``sim.faults.storm_plan``). With ``stable``,
+a fault does not shift the later random values of hosts and links (``sim.engine.stable_stream``).
+
 A preemption is stored as a ``Fault`` and reuses its fields. ``amount`` is the delay in µs, and ``count`` says
 at which visit of the line it happens. ``duration`` is the number of rounds that the thread sits out
 (``host_os.preemption``). ``+2`` after the thread's number means two rounds.
@@ -27,6 +30,7 @@ from tercet.core.suggest import unknown_name_message
 
 from ..faults.catalog import Fault, Schedule, kinds_aimed_as
 from ..faults.schedules import format_fault, read_fault
+from ..faults.storm_plan import STORM_PREFIX, StormPlan, read_storm
 from ..host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
 
 #: What a power cut may lose: as much as on ext4 or XFS, or everything that POSIX allows.
@@ -53,6 +57,8 @@ class TestPlan(msgspec.Struct, frozen=True):
     pct: bool = False
     preempt: Preempt = Preempt.NEVER  # where the seed preempts threads
     file_system: FileSystem = "common"
+    stable_random: bool = False  # as in every storm, and in the plans to which it shrinks
+    storm: StormPlan | None = None
 
     def __str__(self) -> str:
         """Return the text form, which ``read_plan`` parses. It omits the parts that have default values."""
@@ -64,6 +70,10 @@ class TestPlan(msgspec.Struct, frozen=True):
         modes = [name for name, mode in _PREEMPT_MODES_BY_NAME.items() if mode in self.preempt]
         if modes:
             parts.append("preempt=" + "+".join(modes))
+        if self.stable_random:
+            parts.append("stable")
+        if self.storm is not None:
+            parts.append(str(self.storm))
         parts += [format_plan_fault(fault) for fault in self.schedule]
         return ",".join(parts)
 
@@ -114,12 +124,17 @@ def read_plan(text: str) -> TestPlan:
     """
     seed, *parts = text.strip().split(",")
     preempt = Preempt.NEVER
+    storm = None
     fault_texts = []
     for part in parts:
         if part.startswith("preempt="):
             preempt |= _parse_preempt_modes(part.removeprefix("preempt="))
-        # These two flags are looked up below. Any other part must be a fault.
-        elif part not in ("pct", "posix"):
+        elif part.startswith(STORM_PREFIX):
+            if storm is not None:
+                raise ValueError(f"a plan can have only one storm, got a second one: {part!r}")
+            storm = read_storm(part)
+        # These flags are looked up below. Any other part must be a fault.
+        elif part not in ("pct", "posix", "stable"):
             fault_texts.append(part)
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
@@ -130,6 +145,8 @@ def read_plan(text: str) -> TestPlan:
         pct="pct" in parts,  # tasks are scheduled by random priorities
         preempt=preempt,
         file_system="posix" if "posix" in parts else "common",
+        stable_random="stable" in parts,
+        storm=storm,
     )
 
 

@@ -36,6 +36,7 @@ from ..shrink import (
 from .budget import cpu_seconds
 from .plan import TestPlan, sorted_by_time
 from .runs import EXPECTED_PLANS_MAX, ExpectPlans, RunPlan, SimulationResult
+from .storm_shrinking import reduce_storm
 
 #: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
 _ATTEMPTS_PER_FAULT: Final = 5
@@ -123,6 +124,7 @@ def shrink(
 
 def _apply_passes(shrinker: _Shrinker, kinds: Collection[str]) -> SimulationResult:
     """Return the smallest failure after all passes."""
+    shrinker.make_storm_explicit()
     shrinker.make_preemptions_explicit()
     shrinker.remove_faults()
     shrinker.adopt_variants_repeatedly(_variants_with_simpler_trigger)
@@ -146,7 +148,7 @@ def _size(result: SimulationResult) -> Size:
     if plan.preempt:  # the seed has chosen them
         preemption_count = len(result.preemptions)
     return (
-        len(faults),
+        len(faults) + len(result.storm_faults),
         preemption_count,
         fault_complexity(plan),
         plan.file_system == "posix",
@@ -199,6 +201,15 @@ class _Shrinker:
         has_shrunk = True
         while has_shrunk:
             has_shrunk = self._adopt_first_failing_variant(variants_of)
+
+    def make_storm_explicit(self) -> None:
+        """Replace a storm with a few of its faults, or of those of a similar storm."""
+        if self.smallest.plan.storm is None:
+            return
+        for result in reduce_storm(self._reproduce, self.smallest):
+            self._tried_plans.add(result.plan)
+            self.smallest = result
+            self._on_smaller(result)
 
     def make_preemptions_explicit(self) -> None:
         """Move the preemptions that the seed chose into the schedule, where they shrink like other faults.

@@ -17,9 +17,11 @@ from ..cluster import IS_IN_MEMBER, Cluster, SimMember
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
 from ..faults.composition import ComposingNemesis
+from ..faults.cues import Cue, changed_fields, message_kind
 from ..faults.kind import grace_period
 from ..faults.nemesis import OperatorInjector
 from ..faults.operator import Heal, Job, Operator
+from ..faults.storm import Storm
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
 from ..protocols.grpc import describe_call
@@ -100,6 +102,12 @@ class TestbedNemesis(ComposingNemesis):
         self.waited_at: float | None = None
         #: Whether to record which code sends each message.
         self.records_senders = False
+        #: Whether to record which code makes each file call.
+        self.records_sites = True
+        #: Chooses further faults during the run, or is None.
+        self.storm: Storm | None = None
+        #: The cues until the test waits for healing, or None if they are not recorded.
+        self.cues: list[Cue] | None = None
         #: The faults that were skipped because they need standalone members.
         self.unsupported: list[Fault] = []
         #: Whether a scheduled fault has been due, so that the test cannot know the state of its hosts.
@@ -109,6 +117,9 @@ class TestbedNemesis(ComposingNemesis):
         self.kernel.on_file_io = self._on_file_io
         self.kernel.fired_faults = self.fired
         self._is_recording = False
+        self._started_at_ns = 0  # the first call of ``play``
+        self._schedule_length = 0  # of that call
+        self._is_calm = False  # the test has begun to wait for healing, or has ended
         self._senders: dict[tuple[str, int], Sender] = {}  # a cache, by program and call stack
         self._wait_count = 0  # the calls of ``wait_until_healed``
         self._fault_phase_end_ns = -1  # when the last scheduled fault ends, in virtual time
@@ -117,6 +128,9 @@ class TestbedNemesis(ComposingNemesis):
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults, and arm the triggers, relative to the current time."""
         now = self.sim.engine.now
+        if not self._is_recording:
+            self._started_at_ns = now
+            self._schedule_length = len(schedule)
         self._is_recording = True
         for fault in schedule:
             # The end of a fault with a trigger is known only when that fires.
@@ -142,6 +156,7 @@ class TestbedNemesis(ComposingNemesis):
 
         Then wait until TCP has retransmitted what they have held up, which takes up to 120 s.
         """
+        self._is_calm = True
         self._fault_phase_end_ns = max(self._fault_phase_end_ns, self.kernel.preemptor.end_stalls())
         if self.sim.engine.now > self._fault_phase_end_ns:
             self._discard_triggers()
@@ -183,6 +198,7 @@ class TestbedNemesis(ComposingNemesis):
     def stop(self) -> None:
         """End the fault phase with the test. Paused hosts resume, so that their programs can be cancelled."""
         self._healed = True
+        self._is_calm = True
         self._active.clear()
         self._triggers.clear()
         for host in self.sim.hosts.values():
@@ -226,9 +242,44 @@ class TestbedNemesis(ComposingNemesis):
         if self.records_senders and event == "send" and not is_of_member:
             io = replace(io, line=responsible_line(self.kernel), sender=self._sender())
         self._record_io(io)
+        if event == "send" and (self.storm or self.cues is not None or "message" in self._triggers.events):
+            self._on_message(host, peer)
         self.on_event(host, event, peer)
         if event == "send" and self._active:
             self._show_delayed_message(host, peer)
+
+    def _on_message(self, host: str, receiver: str) -> None:
+        """Start the faults that the kind of a message triggers."""
+        link = self.sim.network.link(self.sim.hosts[host], self.sim.hosts[receiver])
+        kind = message_kind(link.payload)
+        self._on_cue(host, "message", kind, receiver)
+        self.on_event(host, "message", kind)
+
+    def on_change(self, host: str, old: dict[Any, Any], new: dict[Any, Any]) -> None:
+        """Start the faults that a change of a host's exposed state triggers."""
+        if self.storm or self.cues is not None or "change" in self._triggers.events:
+            for field in changed_fields(old, new):
+                self._on_cue(host, "change", field)
+                self.on_event(host, "change", field)
+
+    def _on_cue(self, host: str, event: str, detail: str = "", receiver: str = "") -> None:
+        """Record a cue, and add the storm's faults for it. The triggers must count its event afterward."""
+        if not self._is_recording or self._is_calm:
+            return
+        cue = Cue(self.sim.engine.now - self._started_at_ns, host, event, detail, receiver)
+        if self.cues is not None and len(self.cues) < _ACTIVITY_MAX:
+            self.cues.append(cue)
+        if self.storm is None:
+            return
+        first_position = self._schedule_length + len(self.storm.faults)
+        for position, fault in enumerate(self.storm.react(cue), first_position):
+            self._positions[fault] = position
+            if fault.event:
+                self._triggers.add_due(fault)
+            else:
+                begin_ns = self._started_at_ns + fault.at * _MS
+                self._extend_fault_phase(fault, begin_ns)
+                self.sim.engine.at(begin_ns, self._begin_scheduled, fault)
 
     def on_local_call(self, event: str, path: str, request: bytes) -> None:
         """Record a "call" to the caller's embedded member or its "return", and start the faults before it."""
@@ -327,13 +378,16 @@ class TestbedNemesis(ComposingNemesis):
 
         ``faults`` has the kinds of fault that can fail this call.
         """
-        line = responsible_line(self.kernel)
-        site = (call, call_site())
+        line = responsible_line(self.kernel) if self.records_sites else None
+        site = (call, call_site() if self.records_sites else 0)
         now = self.timeline.now()
         self._record_io(
             HostIo(now, host, event, peer="", is_datagram=False, site=site, line=line, faults=faults)
         )
+        if event == "sync":
+            self._on_cue(host, event)
         for fault in self._take_due(host, event, peer=""):
+            line = line or responsible_line(self.kernel)
             cannot_fail_this_call = KINDS[fault.kind].acts_on == "file call" and fault.kind not in faults
             if fault.is_before and cannot_fail_this_call:
                 continue  # it would fail a later call, and the report would name this one

@@ -166,7 +166,8 @@ class Pipe:
         fault = None
         # Without a trigger or a pending fault, ``announce`` would do nothing.
         if data and (link.source.on_io or link.message_faults):
-            fault = link.announce()
+            has_varying_bytes = self.carries_tls or self.is_opaque  # no fault may depend on them
+            fault = link.announce(b"" if has_varying_bytes else data)
 
         ends_with_handshake = 0 < self.handshake_bytes == self.outstanding_bytes
         newest = self.in_flight[-1] if self.in_flight else None

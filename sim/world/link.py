@@ -60,7 +60,6 @@ class Link:
 
     __slots__ = (
         "_engine",
-        "_rng",
         "_waiting",
         "bytes_per_second",
         "clogged",
@@ -73,8 +72,10 @@ class Link:
         "loss",
         "message_faults",
         "mtu",
+        "payload",
         "proxy",
         "retransmits_until",
+        "rng",
         "source",
         "split_rate",
         "target",
@@ -85,10 +86,10 @@ class Link:
         self._engine = engine
         self.source = source
         self.target = target
-        self._rng = stream(engine.seed, "link", f"{source.name}>{target.name}")
+        self.rng = stream(engine.seed, "link", f"{source.name}>{target.name}")
         is_loopback = source is target
         # In ns, one way.
-        self.latency = _LOOPBACK_NS if is_loopback else 200_000 + self._rng.randrange(1_000_000)
+        self.latency = _LOOPBACK_NS if is_loopback else 200_000 + self.rng.randrange(1_000_000)
         self.jitter = 0 if is_loopback else self.latency // 2
         self.extra_latency = 0
         self.extra_jitter = 0
@@ -97,6 +98,7 @@ class Link:
         self.free_at = 0  # when a bandwidth-limited link has transmitted its backlog
         self.mtu = 0  # a segment with more bytes is lost, also when it is retransmitted; 0: no limit
         self.split_rate = 0.0  # probability that a delivery is split in two
+        self.payload = b""  # of the message that ``announce`` is reporting
         self.cut = 0
         self.clogged = 0
         self.proxy: Any = None  # a ``sim.world.message_proxy.Proxy`` that intercepts new connections
@@ -114,11 +116,13 @@ class Link:
         """Whether the link is cut or its target is down."""
         return self.cut > 0 or not self.target.up
 
-    def announce(self, event: str = "send") -> MessageFault | None:
+    def announce(self, payload: bytes, event: str = "send") -> MessageFault | None:
         """Report a message that is about to be sent to ``Host.on_io``, and return its fault or None."""
         source = self.source
         if source.on_io is not None and source is not self.target:
+            self.payload = payload
             source.on_io(source.name, event, self.target.name)
+            self.payload = b""
         return self.message_faults.pop(0) if self.message_faults else None
 
     def announce_receipt(self) -> None:
@@ -135,7 +139,7 @@ class Link:
         """Return a random one-way delay for a small packet, in ns."""
         jitter = self.jitter + self.extra_jitter
         delay = self.latency + self.extra_latency
-        return delay + int(self._rng.random() * jitter) if jitter else delay
+        return delay + int(self.rng.random() * jitter) if jitter else delay
 
     def arrival(self, size: int, *, is_light: bool = False) -> int:
         """Return the arrival time, in virtual ns, of ``size`` bytes sent now.
@@ -158,19 +162,19 @@ class Link:
         # Each loss of the segment delays it by one retransmission timeout, which then doubles.
         if self.loss:
             timeout = RTO_MIN
-            while self._rng.random() < self.loss and timeout <= _LOSS_RTO_MAX:
+            while self.rng.random() < self.loss and timeout <= _LOSS_RTO_MAX:
                 when += timeout
                 timeout *= 2
         return when
 
     def loses_packet(self) -> bool:
         """Decide whether a packet that is not retransmitted is lost."""
-        return self._rng.random() < self.loss
+        return self.rng.random() < self.loss
 
     def split_point(self, size: int) -> int:
         """Return the offset at which to split a delivery of ``size`` bytes, or 0 for no split."""
-        if size > 1 and self._rng.random() < self.split_rate:
-            return 1 + self._rng.randrange(size - 1)
+        if size > 1 and self.rng.random() < self.split_rate:
+            return 1 + self.rng.randrange(size - 1)
         return 0
 
     def wait_for_release(self, waiting: _Waiting) -> None:

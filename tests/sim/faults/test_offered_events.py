@@ -15,7 +15,7 @@ from tercet.jepsen_like.campaign.plan import Plan, require_valid_plan
 from tercet.net.common.failpoint_names import POINTS
 from tercet.sim.faults.kind import Fault
 from tercet.sim.faults.schedules import read_fault
-from tercet.sim.faults.triggers import EVENTS, IMPOSSIBLE_EVENTS, IO_EVENTS, TEST_EVENTS
+from tercet.sim.faults.triggers import CUE_EVENTS, EVENTS, IMPOSSIBLE_EVENTS, IO_EVENTS, TEST_EVENTS
 from tercet.sim.recording.coverage_marks import COVERAGE_MARKS, FAULT_MARKS, RAFT_MARKS, Marks
 from tercet.sim.simulation import Simulation
 
@@ -41,7 +41,7 @@ def test_tests_and_plans_are_offered_only_their_own_events() -> None:
 
 @pytest.mark.parametrize("event", [*IMPOSSIBLE_EVENTS, *TEST_EVENTS])
 def test_plan_with_an_event_that_cannot_occur_is_rejected(event: str) -> None:
-    assert event in (*COVERAGE_MARKS, *IO_EVENTS)
+    assert event in (*COVERAGE_MARKS, *IO_EVENTS, *CUE_EVENTS)
     with pytest.raises(
         ValueError, match="needs a simulated test" if event in TEST_EVENTS else "cannot occur"
     ):
@@ -86,7 +86,7 @@ def test_every_offered_event_has_a_source() -> None:
             for name in re.findall(r'(?:_count_fault\(|_deliver_late, \w+, )"(.+?)"', simulator)
         ),
     }
-    assert set(EVENTS) - reported == set(IO_EVENTS)  # which the tests of triggers cover
+    assert set(EVENTS) - reported == {*IO_EVENTS, *CUE_EVENTS}  # which the tests of triggers cover
 
 
 @pytest.mark.costly
