@@ -221,8 +221,9 @@ def test_largest_holder_of_any_state_machine_gives_way_in_bounded_steps(
 def test_next_entry_continues_to_drop_a_shared_excess(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcome_space, "_STEP_KEYS", 1)
     harness = Harness(Desk)
-    users = users_with_outcome(harness, "abcdefghijkl")
+    users_with_outcome(harness, "abcdefghijkl")
     harness.quota_bytes = 8 << 20
-    harness.run()
-    harness.run()
-    assert len(users_with_outcome(harness, users)) == 10
+    keys = idempotency.IdempotencyKeys(harness.evaluator._rows, "desk", harness.quota_bytes)
+    for remaining in (11, 10, 10):
+        harness.run()
+        assert sum(map(bool, keys.outcome_bytes_by_user().values())) == remaining
