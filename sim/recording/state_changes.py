@@ -37,6 +37,8 @@ class StateLog:
         self._moment = moment
         self._receipt = receipt
         self._fields: dict[Process, dict[Any, Any]] = {}
+        #: By host and name, the last state of each program that has ended and has had no state since.
+        self._before_restart: dict[tuple[str, str], dict[Any, Any]] = {}
         #: When and why the state of a process has changed, if the next reading shows that it has.
         self._pending: dict[Process, tuple[Moment, Receipt | None]] = {}
         self._changes: list[tuple[Moment, Receipt | None, StateEvent]] = []
@@ -53,25 +55,29 @@ class StateLog:
     def on_state(self, process: Process, fields: dict[Any, Any] | None) -> None:
         """Record the present state of the process, which may be the same. None means that it has ended."""
         pending = self._pending.pop(process, None)
+        is_first = process not in self._fields
         old = self._fields.pop(process, {})
         new = fields or {}
+        program = (process.host.name, process.name)
+        before_restart: dict[Any, Any] = {}
         if fields is not None:
             self._fields[process] = fields
-        if new == old:
+            if is_first:
+                before_restart = self._before_restart.pop(program, {})
+        elif not is_first:
+            self._before_restart[program] = old
+        if new == old and not before_restart:
             return
         moment, receipt = pending if pending and fields is not None else (self._moment(), None)
-        names = [name for name in old | new if old.get(name, _ABSENT) != new.get(name, _ABSENT)]
-        changes = (
-            change
-            for name in names
-            for change in _differences(str(name), old.get(name, _ABSENT), new.get(name, _ABSENT))
-        )
+        changes = _changes(before_restart or old, new) or _changes(old, new)
+        names = _changed_names(old, new)
         event = StateEvent(
             at=moment.at,
             host=process.host.name,
             fields={printable(str(name)): _text(new.get(name, _ABSENT), _FIELD_CHARS) for name in names},
-            changes=() if fields is None else tuple(islice(changes, _CHANGES_MAX)),
-            is_first=not old,
+            changes=() if fields is None else changes,
+            is_first=is_first,
+            is_restart=bool(before_restart),
         )
         self._changes.append((moment, receipt, event))
 
@@ -80,6 +86,19 @@ class StateLog:
         for moment, receipt, event in self._changes:
             event.cause = message_of(receipt)
             yield moment, event
+
+
+def _changed_names(old: dict[Any, Any], new: dict[Any, Any]) -> list[Any]:
+    return [name for name in old | new if old.get(name, _ABSENT) != new.get(name, _ABSENT)]
+
+
+def _changes(old: dict[Any, Any], new: dict[Any, Any]) -> tuple[StateChange, ...]:
+    changes = (
+        change
+        for name in _changed_names(old, new)
+        for change in _differences(str(name), old.get(name, _ABSENT), new.get(name, _ABSENT))
+    )
+    return tuple(islice(changes, _CHANGES_MAX))
 
 
 def _differences(path: str, old: Any, new: Any) -> Iterator[StateChange]:

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable
+from math import inf
 from typing import Final, NamedTuple
 
 from ..cluster import port_of
 from ..common.objects import ObjectId
+from ..engine.engine import SECOND
 from ..protocols import Protocol
 from ..protocols.decoders import GREETING_BYTES, recognize
 from ..world.connection import TLS_HANDSHAKE_STARTS, Ending, Endpoint
 from ..world.host import Process
+from ..world.packets import Departure
 from .causes import CauseSource, Origin, Receipt
 from .timeline import SourceLine
 
@@ -59,6 +62,7 @@ class Transfer(NamedTuple):
     # Only the run for a report has the causes.
     origin: Origin = _NO_ORIGIN  # of a send
     receipt: Receipt | None = None  # of a read
+    departure: Departure | None = None  # of a send
 
 
 def _first_reaching(transfers: list[Transfer], byte_count: int) -> int:
@@ -115,6 +119,15 @@ class RecordedEnd:
         """Return when it had sent ``position`` bytes, which is at most the length of ``stream``."""
         return self.sends[_first_reaching(self.sends, position)].moment
 
+    def left_at(self, position: int) -> float | None:
+        """Return when ``position`` bytes had left the host, or None if they never have. See ``Departure``."""
+        send = self.sends[_first_reaching(self.sends, position)]
+        connection = self._connection
+        peer = connection.server if self is connection.client else connection.client
+        return connection.traffic.time_of(
+            send.moment, send.departure, has_arrived=peer.arrived_count >= position
+        )
+
     def author_of(self, position: int) -> Author:
         """Return the code that sent the byte at ``position``."""
         return self.sends[_first_reaching(self.sends, position + 1)].author or Author(self.process.name)
@@ -134,6 +147,15 @@ class RecordedEnd:
         origin = _NO_ORIGIN if traffic.causes is None else traffic.causes.on_send()
         self.sends.append(Transfer(len(self.stream), traffic.moment(), author, origin))
         connection.grow(len(data))
+
+    def on_departure(self, departure: Departure) -> None:
+        if not self._connection.is_recorded:
+            return
+        previous = self.sends[-2].departure if len(self.sends) > 1 else None
+        if previous is not None and previous.at_ns > departure.at_ns:  # it queues behind held bytes
+            extra_ns = previous.at_ns - departure.at_ns
+            departure = departure._replace(at_ns=previous.at_ns, wait_ns=departure.wait_ns + extra_ns)
+        self.sends[-1] = self.sends[-1]._replace(departure=departure)
 
     def on_arrival(self, count: int) -> None:
         if not self._connection.traffic.is_stopped:
@@ -225,10 +247,27 @@ class Traffic:
         self.connections: dict[RecordedConnection, None] = {}
         #: The memory that they use, in bytes.
         self.size = 0
-        #: The test has ended. The simulator then closes all connections, which is no part of the report.
+        #: Whether the test has ended, and when.
         self.is_stopped = False
+        self.stopped_at = inf
         #: How many connections were discarded for lack of space.
         self.dropped = 0
+
+    def stop(self) -> None:
+        """Record no more. When a test has ended, the simulator closes all connections."""
+        if not self.is_stopped:
+            self.is_stopped = True
+            self.stopped_at = self.moment().at
+
+    def time_of(
+        self, call: Moment, departure: Departure | None, *, has_arrived: bool = False
+    ) -> float | None:
+        """Return when the message of a call has left its host, in seconds, or None if it never has."""
+        if departure is None or not departure.wait_ns:
+            return call.at
+        left_at = call.at + departure.wait_ns / SECOND
+        is_unsent = departure.is_cancelled or left_at > self.stopped_at
+        return None if is_unsent and not has_arrived else left_at
 
     def keeps(self, requests: bytearray) -> bool:
         """Return whether to go on recording a connection whose protocol has no decoder."""

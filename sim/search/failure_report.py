@@ -11,9 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from os.path import basename
 from textwrap import wrap
 
+import trio
+
 from tercet.net.common.exception_groups import only_leaf
 
 from ..common.objects import ObjectId
+from ..engine.engine import SimulationStuck
+from ..host_os.process.thread_locks import Deadlock
 from ..protocols.exchange import abbreviate
 from ..recording.timeline import (
     CallEvent,
@@ -32,6 +36,7 @@ from ..story.findings import findings_of
 from ..story.selection import Story, tell_story
 from ..story.text import Labels, format_story
 from ..testbed.program_objects import values_in
+from ..testbed.world import SimTimeout
 from .distinct_failures import DistinctFailure, raising_line
 from .plan import TestPlan
 from .runs import SimulationResult
@@ -45,6 +50,7 @@ _HEADLINE_CHARS = 120  # in the story; pytest prints the whole error above it
 _LONG_FAULT_MS_MIN = 20_000
 _ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
+_TIMEOUTS = (TimeoutError, trio.TooSlowError, SimTimeout, SimulationStuck, Deadlock)
 
 
 def format_failure(result: SimulationResult, commands: list[str], original: SimulationResult) -> str:
@@ -60,7 +66,7 @@ def format_failure(result: SimulationResult, commands: list[str], original: Simu
     punctuation = ":" if faults else "."
     lines = ["", f"Fails {format_fault_count(result.timeline)}{punctuation}"]
     lines += _format_faults(faults)
-    lines += describe_disk_assumption(result)
+    lines += describe_disk_assumption(result, original.passes_if)
     lines += _describe_long_fault(result.plan)
     story = tell_story(events)
     lines += format_explanation(events, story)
@@ -231,6 +237,7 @@ def with_test_end(
     words = (ObjectId.value(word.strip(".,:;()")) for word in headline.split())
     values = (*values_in(message), *(word for word in words if word in used))
     end = TestEndEvent(at=seconds, violation=abbreviate(headline, _HEADLINE_CHARS), objects=values)
+    end.is_timeout = error is not None and isinstance(only_leaf(error), _TIMEOUTS)
     return [*events, end]
 
 

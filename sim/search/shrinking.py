@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.seeds import stream
-from ..faults.catalog import KINDS, Fault
+from ..faults.catalog import KINDS, Fault, Trait, has_trait
 from ..faults.kind import Symptom
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
@@ -35,7 +35,8 @@ from ..shrink import (
 )
 from .budget import cpu_seconds
 from .plan import TestPlan, sorted_by_time
-from .runs import EXPECTED_PLANS_MAX, ExpectPlans, RunPlan, SimulationResult
+from .runs import EXPECTED_PLANS_MAX, ExpectPlans, Mitigation, RunPlan, SimulationResult
+from .stages import is_power_cut
 
 #: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
 _ATTEMPTS_PER_FAULT: Final = 5
@@ -93,6 +94,7 @@ def shrink(
     original_error_key = error_key(failure.error)
     deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
     failures: list[SimulationResult | None] = []
+    passing_plans: set[TestPlan] = set()  # they have run, and have not failed in the same way
 
     def shrink_with(replay: Callable[[TestPlan], SimulationResult | None]) -> None:
         _apply_passes(_Shrinker(replay, failure), kinds)
@@ -102,23 +104,57 @@ def shrink(
 
     def reproduce(plan: TestPlan) -> SimulationResult | None:
         """Return the run of a plan if it fails in the same way, and record that for the predictions."""
-        nonlocal deadline
         # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
         if cpu_seconds() > deadline:
             return None
         expect(later_variants())
+        result = run_variant(plan)
+        failures.append(
+            None if result is None else replace(result, error=None)
+        )  # the traceback would keep the world alive
+        return result
+
+    def run_variant(plan: TestPlan) -> SimulationResult | None:
+        """Return the run of a plan if it fails in the same way. Otherwise note that it has passed."""
+        nonlocal deadline
         try:
             result = run(plan)
         except RunStopped:  # a variant may never end, and the failure that is known must not be lost
             deadline = -inf  # run no further variant
             return None
         if result.error is None or error_key(result.error) != original_error_key:
-            failures.append(None)
+            passing_plans.add(plan)
             return None
-        failures.append(replace(result, error=None))  # the traceback would keep the world alive
         return result
 
-    return _apply_passes(_Shrinker(reproduce, failure, on_smaller), kinds)
+    smallest = _apply_passes(_Shrinker(reproduce, failure, on_smaller), kinds)
+    passes_if = set()
+    for mitigation, plan in _mitigated_plans(smallest):
+        if plan not in passing_plans and cpu_seconds() <= deadline:
+            run_variant(plan)
+        if plan in passing_plans:
+            passes_if.add(mitigation)
+    return replace(smallest, passes_if=frozenset(passes_if)) if passes_if else smallest
+
+
+def _mitigated_plans(failure: SimulationResult) -> Iterator[tuple[Mitigation, TestPlan]]:
+    """Yield the plans whose runs show what a failure assumes about the disk."""
+    if not failure.uses_files:
+        return
+    plan = failure.plan
+    if plan.file_system == "posix":
+        yield Mitigation.COMMON_FILE_SYSTEM, replace(plan, file_system="common")
+    schedule = []
+    for fault in plan.schedule:
+        if not is_power_cut(fault.kind):
+            schedule.append(fault)
+        elif has_trait(fault, Trait.ARMED):  # it acts in the middle of a call, which no kill can imitate
+            return
+        else:
+            hosts = fault.targets or failure.hosts
+            schedule += (replace(fault, kind="kill", targets=(host,)) for host in hosts)
+    if tuple(schedule) != plan.schedule:
+        yield Mitigation.KILLS, replace(plan, schedule=sorted_by_time(schedule))
 
 
 def _apply_passes(shrinker: _Shrinker, kinds: Collection[str]) -> SimulationResult:

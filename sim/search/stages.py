@@ -8,12 +8,12 @@ and at last with everything that POSIX allows.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from ..faults.catalog import KINDS, Trait
 from .plan import FileSystem
-from .runs import SimulationResult
+from .runs import Mitigation, SimulationResult
 
 
 def is_power_cut(name: str) -> bool:
@@ -97,22 +97,34 @@ def _stages_with_power_cuts(kinds: tuple[str, ...], weakest_file_system: FileSys
     return stages
 
 
-def describe_disk_assumption(result: SimulationResult) -> list[str]:
-    """Return lines on what a shrunk failure assumes about the disk. There may be none.
+def describe_disk_assumption(result: SimulationResult, passes_if: Collection[Mitigation]) -> list[str]:
+    """Return lines on what a failure assumes about the disk. There may be none.
 
-    Shrinking has normally tried to replace each power cut with a kill, and POSIX's rules with those of a
-    common file system. So whatever remains in the run is probably needed for the failure.
+    Only a run without something shows that the failure needs it. A replay has made no such run, and shrinking
+    cannot replace a power cut that the test makes itself.
     """
     if not result.uses_files:
         return []
     has_power_cut = any(map(is_power_cut, result.fired))
-    if not has_power_cut and not any(event.kind == "lost" for event in result.timeline):
+    has_lost_writes = any(event.kind == "lost" for event in result.timeline)
+    if not has_power_cut and not has_lost_writes:
         has_crash = any(event.kind == "crash" for event in result.timeline)
         return ["It needs no power cut, so it can happen on every file system."] if has_crash else []
-    cause = "a power cut" if has_power_cut else "a failed fsync"
+    if Mitigation.KILLS in passes_if:
+        fact = "It needs a power cut"
+    elif has_lost_writes:
+        fact = "It has lost unsynced writes"
+    else:
+        return []
     if result.plan.file_system == "common":
-        return [f"It needs {cause}, and can happen on a common file system, such as ext4 or XFS."]
+        return [f"{fact}, and can happen on a common file system, such as ext4 or XFS."]
+    advice = 'To assume those, use simulate(file_system="common").'
+    if Mitigation.COMMON_FILE_SYSTEM in passes_if:
+        return [
+            f"{fact}, and its file system promises only what POSIX requires. It was not",
+            f"reproduced with the rules of ext4 and XFS. {advice}",
+        ]
     return [
-        f"It needs {cause}, and a file system that promises only what POSIX requires. It was not",
-        'reproduced with the rules of ext4 and XFS. To assume those, use simulate(file_system="common").',
+        f"{fact}, and its file system promises only what POSIX requires.",
+        f"The rules of ext4 and XFS are stricter. {advice}",
     ]

@@ -7,7 +7,7 @@ where the leader adds their writes to an entry. Values are decoded without the u
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sized
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -17,9 +17,11 @@ import msgspec
 
 from tercet.core.machine_rows import Position, Writes
 from tercet.net.statemachine.admin.preview import complete_json, preview
+from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.calls.transaction import Outcome, Transaction
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.evaluator.batch import Batch
+from tercet.net.statemachine.evaluator.batch import Batch, Progress
+from tercet.net.statemachine.evaluator.call_runner import CallRunner
 from tercet.net.statemachine.evaluator.entry import EntryBuilder
 from tercet.net.statemachine.evaluator.job_runner import Dispatch
 from tercet.net.statemachine.evolution.conversion import split_stamp
@@ -57,6 +59,7 @@ class _Command:
     name: str  # as in "hall.buy"
     arguments: str  # JSON
     timer: Timer | None  # that has run it
+    call_id: tuple[int, int] | None  # see ``CommandEvent``
     elapsed: float  # the replicated time
     changes: list[_Change]
     further_writes: int  # beyond ``changes``
@@ -74,11 +77,14 @@ class Commands:
         self._now = now
         self._commands: list[_Command] = []
         self._commands_of_next_entry: dict[EntryBuilder, list[_Command]] = {}
+        #: The latest calls of a client that each leader has begun to run, and their outcomes so far.
+        self._running: dict[EntryBuilder, tuple[Calls, Sized]] = {}
 
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Record the commands that all members run while the body runs."""
         with (
+            wrapped(CallRunner, "_run_calls", self._record_calls),
             wrapped(EntryBuilder, "add_call", self._record_command),
             wrapped(EntryBuilder, "take", self._record_position),
         ):
@@ -88,6 +94,26 @@ class Commands:
         """Yield an event for each command. ``applied`` has the entries that have taken effect."""
         for command in self._commands:
             yield _event_of(command, is_applied=command.position in applied)
+
+    def _record_calls(
+        self,
+        original: Callable[..., Any],
+        runner: CallRunner,
+        batch: Batch,
+        progress: Progress,
+        calls: Calls,
+        *args: Any,
+    ) -> Any:
+        """Stand in for ``CallRunner._run_calls``, and note which calls the next commands belong to."""
+        self._running[runner._entry] = (calls, progress.outcomes[-1])
+        return original(runner, batch, progress, calls, *args)
+
+    def _id_of(self, builder: EntryBuilder, call: Transaction) -> tuple[int, int] | None:
+        """Return the session and the sequence number of the call that a leader has just run, or None."""
+        if type(call) is not Transaction:  # the member has started it, as for a timer
+            return None
+        calls, outcomes = self._running[builder]
+        return (calls.session, calls.sequences[len(outcomes)]) if calls.session else None
 
     def _record_command(
         self,
@@ -117,6 +143,7 @@ class Commands:
                 name=call.name,
                 arguments=call.arguments,
                 timer=getattr(call, "timer", None),
+                call_id=self._id_of(builder, call),
                 elapsed=call.scope.time.elapsed,
                 changes=changes if failure is None else [],
                 further_writes=len(writes) - len(changes) if failure is None else 0,
@@ -174,6 +201,7 @@ def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
         method=command.name,
         arguments=describe_arguments(command.arguments),
         timer="" if command.timer is None else command.timer.name,
+        call_id=command.call_id,
         outcome=_describe_outcome(command),
         has_failed=command.failure is not None,
         changes=changes_text,

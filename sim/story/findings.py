@@ -16,15 +16,18 @@ from ..recording.timeline import (
     ProgramCallEvent,
     ProgramLogEvent,
     RequestEvent,
+    TestEndEvent,
     TimelineEvent,
     shorten,
 )
 from .folding import without_numbers
+from .subjects import mention_of
 
 _ERRORS_MAX: Final = 5
 _WAITS_MAX: Final = 3
 _LOCKS_MAX: Final = 3
 _LOCK_WAIT_SECONDS: Final = 1.0  # a thread that gives up sooner has only tried
+_GIVING_UP_SECONDS: Final = 0.1  # from the last attempt to the error that reports it
 
 
 class Finding(NamedTuple):
@@ -157,7 +160,7 @@ def _lock_waits(events: Sequence[TimelineEvent]) -> list[Finding]:
 def _describe_longest_wait(
     lock: ObjectId, uses: Sequence[TimelineEvent], events: Sequence[TimelineEvent]
 ) -> Finding | None:
-    """Describe the longest unsuccessful wait for a lock, and its holder. None if no wait is worth reporting.
+    """Describe the longest unsuccessful wait for a lock, and its holder, if the failure involves it.
 
     Args:
         uses: The calls on that lock.
@@ -177,8 +180,26 @@ def _describe_longest_wait(
     holds_lock_itself = type(grant) is ProgramCallEvent and _actor(grant) == waiter
     if holds_lock_itself and wait.finished_attempts > 1:
         return None
+    crash = _crash_of_holder(grant, wait, events)
+    # A standby waits for its lock during the whole test, whatever fails.
+    if crash is None and not _has_failed_by_waiting(lock, wait, events):
+        return None
     text = f"{wait.since:.3f} to {wait.until:.3f} s  {waiter}: {_call_text(wait.first_attempt)}"
-    return Finding(text, _describe_holder(lock, grant, wait, events))
+    return Finding(text, _describe_holder(lock, grant, wait, crash))
+
+
+def _has_failed_by_waiting(lock: ObjectId, wait: _Wait, events: Sequence[TimelineEvent]) -> bool:
+    """Return whether the test has timed out or has waited, or an error names the lock or ends the wait."""
+    end = events[-1]
+    assert isinstance(end, TestEndEvent)
+    host = wait.first_attempt.host
+    if end.is_timeout or host == "test":
+        return True
+    name, _, _inode = lock.name.partition(" #")
+    if mention_of(name).search(end.violation):
+        return True
+    errors = (event for event in events if isinstance(event, ExitEvent | ProgramLogEvent) and event.error)
+    return any(error.host == host and 0 <= error.at - wait.until <= _GIVING_UP_SECONDS for error in errors)
 
 
 def _lock_state(use: TimelineEvent) -> LockState:
@@ -244,16 +265,22 @@ def _last_grant(uses: Sequence[TimelineEvent], until: float, test_end: float) ->
     return grant
 
 
-def _describe_holder(
-    lock: ObjectId, taken: TimelineEvent, wait: _Wait, events: Sequence[TimelineEvent]
-) -> str:
-    """Return which thread has last taken the lock, and any crash of its host before the wait ended."""
+def _crash_of_holder(taken: TimelineEvent, wait: _Wait, events: Sequence[TimelineEvent]) -> CrashEvent | None:
+    """Return the first crash of the host that has last taken a lock, before the wait ended, or None."""
+    taken_at = _effect_time(taken, test_end=wait.until)
+    for event in events:
+        if isinstance(event, CrashEvent) and event.host == taken.host and taken_at <= event.at <= wait.until:
+            return event
+    return None
+
+
+def _describe_holder(lock: ObjectId, taken: TimelineEvent, wait: _Wait, crash: CrashEvent | None) -> str:
+    """Return which thread has last taken the lock, and the crash of its host, if any."""
     taken_at = _effect_time(taken, test_end=wait.until)
     name = lock.name if lock.name.startswith("the ") else f"the {lock}"
     location = f" [{taken.location}]" if isinstance(taken, ProgramCallEvent) and taken.location else ""
     text = f"{_actor(taken)} was the last to take {name}, at {taken_at:.3f}{location}."
-    for event in events:
-        if isinstance(event, CrashEvent) and event.host == taken.host and taken_at <= event.at <= wait.until:
-            ending = "lost power" if event.is_power_cut else "was killed"
-            return f"{text} {event.host} {ending} at {event.at:.3f}."
-    return text
+    if crash is None:
+        return text
+    ending = "lost power" if crash.is_power_cut else "was killed"
+    return f"{text} {crash.host} {ending} at {crash.at:.3f}."

@@ -2,7 +2,8 @@
 
 The whole causal past of a failure would include every heartbeat. So a story has only what followed from the
 calls that the check has named. Without such calls, it has the events that mention a value in the error, or
-else the causes of the last changes and reads.
+else the causes of the last changes and reads. Every story also has the messages that faults have disturbed,
+and the states with which programs have restarted.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ _Step: TypeAlias = MessageEvent | StateEvent
 _CHAIN_MAX: Final = 6  # messages, from one event backward to its causes, or forward after the end of a call
 _LAST_MESSAGES: Final = 3
 _LAST_CHANGES: Final = 2  # of each host
+_LAST_RESTARTS: Final = 2  # of each host
+_DELAYS_MAX: Final = 4  # messages on each link, for each fault
 _MENTIONS_MAX: Final = 60  # a value in more events identifies nothing
 _WORD: Final = re.compile(r"[\w-]+")
 #: A word in quotes, or one of at least two characters with a digit.
@@ -31,7 +34,7 @@ def protocol_distances(events: Sequence[TimelineEvent], headline: str) -> dict[i
     """Return by ``id`` the distance, from 0 to 2, of each message and change that is worth a line."""
     run = _Run(events)
     suspects = [event for event in events if isinstance(event, CallEvent) and event.is_suspect]
-    ranked: list[tuple[int, _Step]] = [(1, message) for message in run.first_disturbed_messages()]
+    ranked: list[tuple[int, _Step]] = [*run.disturbed_messages(), *run.restarts()]
     if suspects:
         ranked += (pair for call in suspects for pair in run.effects_of(call))
         until = max(inf if call.end is None else call.end for call in suspects)
@@ -99,17 +102,36 @@ class _Run:
             step = self._messages[step.cause]
             yield step
 
-    def first_disturbed_messages(self) -> Iterator[MessageEvent]:
-        """Yield the first message on each link that each fault has lost, delayed or duplicated."""
+    def disturbed_messages(self) -> Iterator[tuple[int, _Step]]:
+        """Yield the messages that faults have hit, and the first disturbed ones of each link and fault."""
+        yield from ((1, message) for message in self._messages.values() if message.is_hit)
         disturbed = [message for message in self._messages.values() if message.is_disturbed]
         for fault in (event for event in self._events if isinstance(event, FaultEvent)):
             end = inf if fault.end is None else fault.end
-            first_by_link: dict[tuple[str, str], MessageEvent] = {}
+            by_link: dict[tuple[str, str], list[MessageEvent]] = defaultdict(list)
             for message in disturbed:
-                is_hit = not fault.targets or message.host in fault.targets or message.target in fault.targets
-                if is_hit and fault.at <= message.at <= end:
-                    first_by_link.setdefault((message.host, message.target), message)
-            yield from first_by_link.values()
+                is_near = (
+                    not fault.targets or message.host in fault.targets or message.target in fault.targets
+                )
+                if is_near and fault.at <= message.at <= end:
+                    by_link[message.host, message.target].append(message)
+            for messages in by_link.values():
+                yield 1, messages[0]
+                yield from ((2, message) for message in messages[1:_DELAYS_MAX] if message.is_delayed)
+
+    def restarts(self) -> Iterator[tuple[int, _Step]]:
+        """Yield the first state after the last crashes of each host, and the change that follows it.
+
+        A program may expose its state before it reads that from its disk.
+        """
+        by_host: dict[str, list[StateEvent]] = defaultdict(list)
+        for change in self.changes:
+            by_host[change.host].append(change)
+        for changes in by_host.values():
+            positions = [position for position, change in enumerate(changes) if change.is_restart]
+            for position in positions[-_LAST_RESTARTS:]:
+                yield 0, changes[position]
+                yield from ((1, change) for change in changes[position + 1 : position + 2])
 
 
 def _latest_changes(changes: Sequence[StateEvent]) -> Iterable[list[StateEvent]]:

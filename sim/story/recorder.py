@@ -132,7 +132,7 @@ class ClusterRecorder:
 
     def stop_traffic(self) -> None:
         """Record no more of any connection. The simulator closes them all when a test has ended."""
-        self._traffic.is_stopped = True
+        self._traffic.stop()
 
     def client_hosts(self) -> set[str]:
         """Return the hosts that have connected to a member, or that run one, which a program can embed."""

@@ -60,6 +60,21 @@ class Request:
     is_local: bool = False  # it is a call of SQLite, whose process is both client and server
 
     @property
+    def left_at(self) -> float | None:
+        """When the request left its host, or None if it never did. A pause can hold it there."""
+        if self.is_local or self.exchange.request is None:
+            return self.sent.at
+        start, end = self.exchange.request
+        client = self.connection.client
+        first_left_at = client.left_at(start + 1)
+        last_left_at = client.left_at(end)
+        if first_left_at is None or last_left_at is None:
+            return None
+        # A request that the program writes over some time counts from its first byte.
+        has_last_waited = last_left_at > client.sent_at(end).at
+        return last_left_at if has_last_waited else first_left_at
+
+    @property
     def changes_state(self) -> bool:
         """Whether it is a write, and no response says that it has changed nothing."""
         return self.exchange.is_write and not self.exchange.is_empty
@@ -214,7 +229,14 @@ def event_of(request: Request, advice: str = "") -> RequestEvent:
         ends_transaction=exchange.ends_transaction,
         advice=advice,
     )
-    if request.responded is None:
+    left_at = request.left_at
+    if left_at is not None and left_at - request.sent.at >= LATE_SECONDS:
+        event.delays = f"sent at {left_at:.3f}"
+    if left_at is None and request.responded is None:
+        assert exchange.request is not None
+        has_started = request.connection.client.left_at(exchange.request[0] + 1) is not None
+        event.outcome = "only partly sent" if has_started else "never sent"
+    elif request.responded is None:
         _describe_missing_response(request, event)
     elif request.received is None:
         _describe_lost_response(request, event)

@@ -338,7 +338,10 @@ class _EventBuilder:
         if request.responded is None:
             event.has_failed = True
         elif event.end is None or event.end - request.responded.at >= SLOW_REQUEST_SECONDS:
-            event.delays = f"response sent at {request.responded.at:.3f}"
+            assert exchange.response is not None
+            left_at = self._connection.server.left_at(exchange.response[1])
+            remark = "response never sent" if left_at is None else f"response sent at {left_at:.3f}"
+            event.delays = f"{event.delays}, {remark}".removeprefix(", ")
         self._complete(event, objects)
         return event
 

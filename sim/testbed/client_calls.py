@@ -38,7 +38,6 @@ ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 _VALUE_CHARACTERS_MAX: Final = 120
 _SCOPES: Final = ("lock", "semaphore")
 _READS: Final = ("get", "entry", "range", "members", "status", "health")
-_CALL_OPTIONS: Final = ("held", "idempotency_key")
 #: The latest call that the current task, or the one that has started it, has begun. It may have ended.
 CURRENT_CALL: ContextVar[CallEvent] = ContextVar("current call")
 _IN_CALL: ContextVar[bool] = ContextVar("in a client call", default=False)
@@ -181,8 +180,7 @@ def _wrap_request(method: Callable[..., Any]) -> Callable[..., Any]:
             event.is_read = method.__name__ in _READS
             if method.__name__ == "call" and args:
                 event.is_read = isinstance(args[0], Method) and args[0].is_query
-                named = {key: value for key, value in kwargs.items() if key not in _CALL_OPTIONS}
-                event.command = format_call("call", args, named)
+                event.is_of_machine = True
             result = await method(self, *args, **kwargs)
             event.has_returned = True
             if method.__name__ == "put":

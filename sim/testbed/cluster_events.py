@@ -4,24 +4,69 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, bisect_right
-from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
+
+from tercet.net.client.rpc.batcher import ClientSession
 
 from ..common.objects import ObjectKind
 from ..recording.timeline import CallEvent, CommandEvent, FaultEvent, RequestEvent, TimelineEvent
 from ..story.recorder import ClusterRecorder
+from ..story.wrapping import wrapped
 from .call_log import CallLog
+from .client_calls import CURRENT_CALL
 from .program_objects import values_in
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 #: These go on in the background, so they belong to no call that merely overlaps them.
 _BACKGROUND_PATTERNS: Final = ("LeaseKeepAlive",)
 
 
-def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[TimelineEvent]:
+class Callers:
+    """Records to which call of a program each session and sequence number belongs."""
+
+    def __init__(self) -> None:
+        self._by_sequence: dict[tuple[ClientSession, int], CallEvent] = {}
+        #: By ``CommandEvent.call_id``. None if two clusters have given the same ID to different calls.
+        self.by_id: dict[tuple[int, int], CallEvent | None] = {}
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Record the calls of all clients while the body runs."""
+        with wrapped(ClientSession, "begin", self._begin), wrapped(ClientSession, "identify", self._identify):
+            yield
+
+    def _begin(self, original: Callable[..., int], session: ClientSession, *args: Any) -> int:
+        sequence = original(session, *args)
+        call = CURRENT_CALL.get(None)
+        # A background task, such as that of a worker, inherits a call that is not its own.
+        if call is not None and call.is_of_machine and call.end is None:
+            self._by_sequence[session, sequence] = call
+        return sequence
+
+    def _identify(
+        self,
+        original: Callable[..., None],
+        session: ClientSession,
+        message: object,
+        session_id: int,
+        sequences: list[int],
+    ) -> None:
+        """Stand in for ``ClientSession.identify``. One task may send the calls of several others."""
+        original(session, message, session_id, sequences)
+        for sequence in sequences:
+            call = self._by_sequence.get((session, sequence))
+            if self.by_id.setdefault((session_id, sequence), call) is not call:
+                self.by_id[session_id, sequence] = None
+
+
+def merge_cluster_events(log: CallLog, recorder: ClusterRecorder, callers: Callers) -> list[TimelineEvent]:
     """Return the events of ``log`` together with those of ``recorder``, in time order.
 
     A call of Tercet's client has a line already. It gets the objects of its requests, which are left out
@@ -36,10 +81,15 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
         item for item in requests if item.member_api == "grpc" and item.pattern not in _BACKGROUND_PATTERNS
     ]
     duplicate_ids: set[int] = set()
+    commands_by_call = _commands_by_call(recorded, callers)
+    pairs: list[tuple[CallEvent, CommandEvent]] = []
     for position, event in enumerate(events):
         if isinstance(event, CallEvent):
             call_requests = _requests_during(event, foreground_requests)
-            events[position] = _with_objects(event, call_requests)
+            call = events[position] = _with_objects(event, call_requests)
+            commands = commands_by_call[id(event)]
+            if call.is_uneventful and len(commands) == 1:  # a new leader may have run it again
+                pairs.append((call, commands[0]))
             for request in call_requests:
                 # The only request of a call adds nothing to the call's own error.
                 if not request.has_failed or len(call_requests) == 1:
@@ -48,7 +98,7 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
         if isinstance(event, CommandEvent):
             event.objects += values_in(f"{event.arguments} {event.outcome}")
     absorbed_ids: set[int] = set()
-    for call, command in _calls_with_own_command(events, recorded):
+    for call, command in pairs:
         command.client = call.host
         command.line = call.line
         command.objects += tuple(item for item in call.objects if item.kind == ObjectKind.TASK)
@@ -62,37 +112,15 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder) -> list[Timeli
     return list(heapq.merge(events, cluster_events, key=lambda event: event.at))
 
 
-def _calls_with_own_command(
-    events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
-) -> list[tuple[CallEvent, CommandEvent]]:
-    """Return each uneventful call of a state machine with its command, if they must belong together."""
-    candidates = _commands_during_calls(events, recorded)
-    caller_counts = Counter(id(command) for _, commands in candidates for command in commands)
-    pairs = []
-    for call, commands in candidates:
-        is_unambiguous = len(commands) == 1 and caller_counts[id(commands[0])] == 1
-        if call.is_uneventful and is_unambiguous:
-            pairs.append((call, commands[0]))
-    return pairs
-
-
-def _commands_during_calls(
-    events: Sequence[TimelineEvent], recorded: Sequence[TimelineEvent]
-) -> list[tuple[CallEvent, list[CommandEvent]]]:
-    """Pair each call with the commands of the same text that were executed while it lasted."""
-    commands_by_text: dict[str, list[CommandEvent]] = defaultdict(list)
+def _commands_by_call(recorded: Sequence[TimelineEvent], callers: Callers) -> dict[int, list[CommandEvent]]:
+    """Return the commands that leaders have run for each call, by the ``id`` of its event."""
+    commands: dict[int, list[CommandEvent]] = defaultdict(list)
     for event in recorded:
-        if isinstance(event, CommandEvent) and not event.timer:
-            commands_by_text[event.call].append(event)
-    candidates = []
-    for event in events:
-        if isinstance(event, CallEvent) and (event.command or event.call) in commands_by_text:
-            equal_commands = commands_by_text[event.command or event.call]
-            end = inf if event.end is None else event.end
-            first = bisect_left(equal_commands, event.at, key=lambda command: command.at)
-            last = bisect_right(equal_commands, end, key=lambda command: command.at)
-            candidates.append((event, equal_commands[first:last]))
-    return candidates
+        if isinstance(event, CommandEvent) and event.call_id is not None:
+            call = callers.by_id.get(event.call_id)
+            if call is not None:
+                commands[id(call)].append(event)
+    return commands
 
 
 def _requests_during(call: CallEvent, requests: Sequence[RequestEvent]) -> list[RequestEvent]:

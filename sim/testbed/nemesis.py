@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -23,13 +22,12 @@ from ..faults.operator import Heal, Job, Operator
 from ..host_os.fs.host_disk import HostDisk
 from ..host_os.kernel import Kernel, current_process
 from ..protocols.grpc import describe_call
-from ..recording.timeline import NoteEvent, SourceLine, Timeline
+from ..recording.timeline import SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from .call_site import call_site, call_stack, describe_call_site
 from .own_code import responsible_line
 
 _MS: Final = 1_000_000
-_DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
 
 
@@ -112,7 +110,6 @@ class TestbedNemesis(ComposingNemesis):
         self._senders: dict[tuple[str, int], Sender] = {}  # a cache, by program and call stack
         self._wait_count = 0  # the calls of ``wait_until_healed``
         self._fault_phase_end_ns = -1  # when the last scheduled fault ends, in virtual time
-        self._delayed_message_counts: Counter[int] = Counter()  # by the number of the fault
 
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults, and arm the triggers, relative to the current time."""
@@ -227,8 +224,6 @@ class TestbedNemesis(ComposingNemesis):
             io = replace(io, line=responsible_line(self.kernel), sender=self._sender())
         self._record_io(io)
         self.on_event(host, event, peer)
-        if event == "send" and self._active:
-            self._show_delayed_message(host, peer)
 
     def on_local_call(self, event: str, path: str, request: bytes) -> None:
         """Record a "call" to the caller's embedded member or its "return", and start the faults before it."""
@@ -365,16 +360,6 @@ class TestbedNemesis(ComposingNemesis):
         """Record an operation that is about to happen."""
         if self._is_recording and len(self.activity) < _ACTIVITY_MAX:
             self.activity.append(io)
-
-    def _show_delayed_message(self, host: str, peer: str) -> None:
-        """Show the first messages that a slow link or sender delays."""
-        for number, (event, _) in self._active.items():
-            delays = (Trait.ON_SEND | Trait.ONLY_DELAYS) in KINDS[event.fault].traits
-            if delays and event.targets in ((host,), (host, peer)):
-                self._delayed_message_counts[number] += 1
-                if self._delayed_message_counts[number] <= _DELAYS_SHOWN:
-                    text = f"sends to {peer}, which will receive it {event.amount} ms late"
-                    self.timeline.add(NoteEvent(at=self.timeline.now(), host=host, text=text))
 
     def _describe_caller(self, event: str) -> str:
         return describe_call_site() if event == "send" else ""

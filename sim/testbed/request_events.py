@@ -264,8 +264,11 @@ def _describe_delays(request: Request, ended: list[Transaction], *, shows_wait: 
     """Return text such as "sent at 1.200, waited for tx 3 since 1.450" for a request that has a response."""
     assert request.arrived is not None and request.responded is not None
     remarks = []
-    if request.arrived.at - request.sent.at >= LATE_SECONDS:
-        remarks.append(f"sent at {request.sent.at:.3f}")
+    left_at = request.left_at or request.sent.at
+    if left_at - request.sent.at >= LATE_SECONDS:
+        remarks.append(f"called at {request.sent.at:.3f}")
+    if request.arrived.at - left_at >= LATE_SECONDS:
+        remarks.append(f"sent at {left_at:.3f}")
     if shows_wait:
         blocker = _blocker(request, ended)
         cause = "" if blocker is None else f" for tx {blocker.number}"

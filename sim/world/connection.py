@@ -24,6 +24,7 @@ from ..engine.engine import SECOND, Engine
 from .errors import os_error
 from .host import DeferredWakeup, Process, Waiter
 from .link import RTO_MIN, Link, MessageFault
+from .packets import Departure
 from .tcp_timers import ORPHAN_TIMEOUT, RETRIES, Backoff, Keepalive, TcpSettings
 
 CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
@@ -75,6 +76,9 @@ class EndpointObserver(Protocol):
     process: Process
 
     def on_send(self, data: bytes) -> None: ...
+
+    def on_departure(self, departure: Departure) -> None:
+        """Complete the record of the latest send, once its fault is known."""
 
     def on_arrival(self, count: int) -> None: ...
 
@@ -167,6 +171,9 @@ class Pipe:
         # Without a trigger or a pending fault, ``announce`` would do nothing.
         if data and (link.source.on_io or link.message_faults):
             fault = link.announce()
+        if data and self.sender.observer is not None:
+            effective_fault = None if fault is None or fault.action == "duplicate" else fault
+            self.sender.observer.on_departure(Departure.of(self.sender.process, link, effective_fault))
 
         ends_with_handshake = 0 < self.handshake_bytes == self.outstanding_bytes
         newest = self.in_flight[-1] if self.in_flight else None

@@ -263,7 +263,7 @@ def test_failed_fsync_names_its_loss_and_whether_reads_see_it() -> None:
     for seed in range(6):
         report = story(run(work, plan=f"{seed},posix,io-error@0:app^sync1:app"))
         assert "loses the last 5 of 5 bytes of /data/log: a failed fsync" in report
-        assert "It needs a failed fsync, and a file system that promises only what POSIX" in report
+        assert "It has lost unsynced writes, and its file system promises only what POSIX" in report
         assert ("Reads return them" in report) == bool(reads[-1])
     assert set(reads) == {"", "order"}
 

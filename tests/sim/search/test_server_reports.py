@@ -170,7 +170,7 @@ def test_holder_of_an_advisory_lock_is_named(attempts: list[str | int]) -> None:
         world.host("web2", sql, *attempts)
         await trio.sleep(10)
 
-    events = with_test_end(run("postgresql", test), 11, None)
+    events = with_test_end(run("postgresql", test), 11, TimeoutError())
     (finding,) = findings_of(events)["Locks that were not granted"]
     assert "sql on web2: SQL SELECT pg_" in finding.text
     assert finding.detail.startswith("sql on web1 was the last to take the lock 7 (advisory), at 0.0")

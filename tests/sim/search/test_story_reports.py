@@ -13,6 +13,8 @@ import urllib.error
 import urllib.request
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +29,23 @@ from tercet.sim.protocols.exchange import shorten_uuids
 from tercet.sim.recording.timeline import (
     CallEvent,
     CommandEvent,
+    CrashEvent,
+    ExitEvent,
     FaultEvent,
+    LockState,
+    LockUse,
+    RaisedError,
     TaskLogEvent,
     TestEndEvent,
+    TimelineEvent,
     ViolationEvent,
 )
-from tercet.sim.search.failure_report import format_explanation, format_failure, with_test_end
+from tercet.sim.search.failure_report import events_of, format_explanation, format_failure, with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
+from tercet.sim.search.shrinking import shrink
 from tercet.sim.story.commands import describe_difference
+from tercet.sim.story.findings import findings_of
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.testbed.program_objects import tables_in, values_in
 
@@ -365,6 +375,7 @@ def test_holder_of_an_etcd_lock_is_named() -> None:
         world.clients[0].start(hold, 0)
         world.clients[1].start(hold, 1)
         await trio.sleep(3)
+        raise AssertionError("c2 has not got the lock job")
 
     assert re.search(
         r"c2: lock\('job'\)\n +c1 was the last to take the lock job", report_of(scenario, members=1)
@@ -463,7 +474,8 @@ def test_holder_of_a_lock_is_named(hold: Callable[[threading.Lock], None]) -> No
 
     async def scenario(world: tercet.SimulatedWorld) -> None:
         world.clients[0].start(work)
-        await trio.sleep(5)
+        with trio.fail_after(5):
+            await trio.sleep_forever()
 
     assert re.search(
         r"work/second on c1: .*\n +work/first on c1 was the last to take the lock", report_of(scenario)
@@ -480,8 +492,122 @@ def test_lock_that_is_granted_after_a_wait_is_not_listed() -> None:
         world.clients[0].start(hold)
         world.clients[0].start(hold)
         await trio.sleep(3)
+        raise TimeoutError
 
     assert "Locks that were not granted" not in report_of(scenario)
+
+
+@pytest.mark.parametrize(
+    ("error", "other_events", "waiter", "is_listed"),
+    [
+        (AssertionError("the total is wrong"), [], "b", False),
+        (AssertionError("the total is wrong"), [], "test", True),
+        (AssertionError("nobody has taken leader"), [], "b", True),
+        (TimeoutError(), [], "b", True),
+        (AssertionError(), [CrashEvent(at=2, host="a", is_power_cut=False)], "b", True),
+        (AssertionError(), [ExitEvent(at=4, host="b", text="exits", error=RaisedError("Busy"))], "b", True),
+        (AssertionError(), [ExitEvent(at=4, host="a", text="exits", error=RaisedError("Busy"))], "b", False),
+        (AssertionError(), [ExitEvent(at=5, host="b", text="exits", error=RaisedError("Busy"))], "b", False),
+    ],
+)
+def test_lock_is_listed_only_if_the_failure_involves_it(
+    error: Exception, other_events: list[TimelineEvent], waiter: str, is_listed: bool
+) -> None:
+    lock = ObjectId.lock("leader")
+    events = [
+        CallEvent(at=0, end=0, host="a", call="lock", lock_use=LockUse(lock, LockState.TAKEN)),
+        CallEvent(at=1, end=4, host=waiter, call="lock", lock_use=LockUse(lock, LockState.AWAITED)),
+        *other_events,
+    ]
+    assert ("Locks that were not granted" in findings_of(with_test_end(events, 9, error))) == is_listed
+
+
+@dataclass
+class Visitor:
+    name: str
+
+
+class Door(tercet.StateMachine):
+    count: int = 0
+
+    @tercet.command
+    def enter(self, visitor: Visitor) -> int:
+        self.count += 1
+        return self.count
+
+
+@pytest.mark.costly
+def test_equal_concurrent_commands_with_a_dataclass_have_their_own_callers() -> None:
+    callers = {}
+
+    async def enter(db: tercet.Client, host: str) -> None:
+        callers[await db.call(Door.enter, Visitor("ann"))] = host
+
+    async def visit(world: tercet.SimulatedWorld, host: str) -> None:
+        async with tercet.connect() as db:
+            await db.call(Door.enter, Visitor("first"))
+            await trio.sleep(3 - world.now)
+            async with trio.open_nursery() as nursery:
+                for _ in range(3):  # they share a batch
+                    nursery.start_soon(enter, db, host)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        for program in [host.start(visit, world, host.name) for host in world.clients]:
+            await program.wait()
+
+    config = WorldConfig(members=1, clients=2, limit=60, machines=(Door,))
+    result = run_test(scenario, config, read_plan("0"), records_calls=True)
+    assert result.error is None
+    commands = [event for event in events_of(result) if isinstance(event, CommandEvent) and event.at >= 3]
+    assert {command.changes.split()[-1]: command.client for command in commands} == {
+        str(count): host for count, host in callers.items()
+    }
+    assert {command.client_call for command in commands} == {"door.enter(Visitor(name='ann'))"}
+    assert len(commands) == 6
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("pause_ms", "text"), [(1000, r"POST bank/pay.*called at 0\.1"), (9000, "POST bank/pay.*never sent")]
+)
+def test_request_that_a_pause_holds_is_not_told_as_sent(pause_ms: int, text: str) -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("bank", serve)
+        await trio.sleep(0.1)
+        world.clients[0].start(post, "/pay")
+        await trio.sleep(2)
+        raise AssertionError
+
+    report = report_of(scenario, plan=f"0,pause@0+{pause_ms}:c1^send1:c1/bank")
+    assert re.search(text, report), report
+    assert "sent at 0.1" not in report
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("needs_power_cut", [False, True])
+def test_report_says_that_a_power_cut_is_needed_only_after_a_run_with_a_kill(needs_power_cut: bool) -> None:
+    contents = []
+
+    def work() -> None:
+        with open("log", "a+") as file:
+            file.seek(0)
+            contents.append(file.read())
+            file.write("order")
+        time.sleep(9)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        contents.clear()
+        world.host("a", work)
+        await trio.sleep(1)
+        assert contents[1:] in ([], ["order"] if needs_power_cut else [])
+
+    run = partial(run_test, scenario, WorldConfig(members=0, clients=0, limit=60))
+    runs = (run(read_plan(f"{seed},power-cut@100+20:a")) for seed in range(20))
+    failure = next(result for result in runs if any(event.kind == "lost" for event in result.timeline))
+    assert "It has lost unsynced writes" in format_failure(failure, [], failure)
+    shrunk = shrink(run, failure)
+    claim = "It needs a power cut" if needs_power_cut else "It needs no power cut"
+    assert claim in format_failure(shrunk, [], shrunk)
 
 
 @pytest.mark.costly

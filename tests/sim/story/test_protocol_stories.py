@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import queue
+import re
 import socket
 import threading
 import time
@@ -288,6 +289,7 @@ def test_content_is_one_line_of_text(data, decode, content):
     ("kind", "targets", "remarks"),
     [
         ("cut-link", ("client", "sink"), ["lost: the link is cut"]),
+        ("clog", ("sink",), ["lost: the link is clogged"]),
         ("power-cut", ("sink",), ["lost: a host is down"]),
         ("kill", ("sink",), ["never read: the port is closed"]),
         ("pause", ("sink",), ["never read"]),
@@ -306,7 +308,6 @@ def test_datagram_has_its_fate(kind, targets, remarks):
         await trio.sleep(1)
 
     events = record(test)
-    assert any("ms late" in event.text for event in events) == (kind == "delay-message")
     shown = sorted(message.remark for message in messages_of(events))
     assert [remark[:-2] if "read at" in remark else remark for remark in shown] == remarks
 
@@ -413,7 +414,7 @@ def test_story_of_named_calls_has_their_effects_and_no_heartbeat():
         await world.host("client").run(history.record, read)
         history.check("register")
 
-    story = [line.partition(" at ")[0] for line in story_of(record(test, "3"))]
+    story = [re.sub(r"( \(\w+)? at .*", "", line) for line in story_of(record(test, "3"))]
     assert not [line for line in story if "beat" in line]
     assert story[-4:-1] == ["client read() -> 0", "client > a b get", "a b > client done"]
 
@@ -459,12 +460,12 @@ def test_story_has_the_message_that_a_fault_holds_up_on_an_open_connection(kind,
     assert f"client > tail commit  ({fate})" in story_of(record(test))
 
 
-@pytest.mark.parametrize(("cause", "lines"), [(0, [[1, 3], [2]]), (2, [[1], [2], [3]])])
-def test_equal_replies_share_a_line_unless_one_would_precede_its_request(cause, lines):
+@pytest.mark.parametrize(("second", "lines"), [("ok", [[1, 2, 3]]), ("no", [[1], [2], [3]])])
+def test_equal_replies_share_a_line_unless_another_line_lies_between(second, lines):
     events = [
         MessageEvent(at=0.001, host="a", target="client", number=1, content="ok"),
-        MessageEvent(at=0.002, host="client", target="b", number=2, content="get"),
-        MessageEvent(at=0.003, host="b", target="client", number=3, content="ok", cause=cause),
+        MessageEvent(at=0.002, host="b", target="client", number=2, content=second),
+        MessageEvent(at=0.003, host="c", target="client", number=3, content="ok"),
     ]
     assert [[message.number for message in fold] for fold in fold_events(events, set())] == lines
 
@@ -478,3 +479,92 @@ def test_repetitions_of_a_lost_message_share_a_line_with_its_fault():
         raise AssertionError
 
     assert story_of(record(test))[1:-1] == ["client > sink hello  (lost: the link is cut)"]
+
+
+@pytest.mark.parametrize("amount", [20, 500])
+def test_only_the_message_that_a_fault_has_delayed_is_late(amount):
+    async def test(world):
+        world.host("sink", sink)
+        world.host("client")
+        world.inflict("delay-message", "client", "sink", amount=amount)
+        await world.host("client").run(lambda: send("sink", b"first", b"second", b"third", pause=0.6))
+        raise AssertionError
+
+    late = [line for line in story_of(record(test)) if re.search("read at|late", line)]
+    assert [line.partition("  (")[0] for line in late] == ["client > sink first"]
+
+
+def test_message_stays_at_its_call_if_its_paused_host_has_a_later_event():
+    def send_and_note(world):
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.sendto(b"hello", ("sink", PORT))
+            world.note("sent")
+
+    async def test(world):
+        world.host("sink", sink)
+        await world.host("client").run(send_and_note, world)
+        await trio.sleep(2)
+
+    [message] = messages_of(record(test, "1,pause@0+1000:client^send1:client/sink"))
+    assert message.at < 0.01
+    assert message.remark == f"sent at {message.at + 1:.3f}"
+
+
+def test_connection_attempt_that_succeeds_after_a_loss_says_so():
+    async def test(world):
+        world.host("tail", trio_node, None)
+        world.host("client")
+        await trio.sleep(0.05)
+        with world.cut("client", "tail"):
+            program = world.host("client").start(call, "tail", b"hello")
+            await trio.sleep(0.5)
+        await program.wait()
+
+    assert re.fullmatch(r"lost: the link is cut, connected at 1\.05\d", messages_of(record(test))[0].remark)
+
+
+@pytest.mark.parametrize(
+    ("fault", "remark"), [(None, "not read yet"), ("kill", "never read: the port is closed")]
+)
+def test_datagram_that_has_just_arrived_is_not_in_flight(fault, remark):
+    async def bind():
+        with await udp(PORT):
+            await trio.sleep_forever()
+
+    async def test(world):
+        world.host("sink", bind)
+        await world.host("client").run(lambda: send("sink", b"hello", pause=0.01))
+        if fault:
+            world.inflict(fault, "sink")
+
+    assert [message.remark for message in messages_of(record(test))] == [remark]
+
+
+@pytest.mark.parametrize(
+    ("initial", "fault", "text"),
+    [
+        ({"total": 0}, "kill", "total 3 -> 0"),
+        ({"total": 0}, "power-cut", "total 3 -> 0"),
+        ({"total": 0}, "kill-process", "total 3 -> 0"),
+        ({}, "kill", "total removed"),
+        ({"total": 3}, "kill", "total = 3"),
+    ],
+)
+def test_story_has_the_state_after_a_restart_and_counts_the_omitted_changes(initial, fault, text):
+    async def count():
+        state = dict(initial)
+        tercet.expose(state)
+        for total in range(3, 30):
+            await trio.sleep(0.1)
+            state["total"] = total
+
+    async def test(world):
+        world.host("a", count)
+        await trio.sleep(1.5)
+        raise AssertionError
+
+    events = record(test, f"1,{fault}@150+10:a")
+    assert f"a state after the restart: {text}" in story_of(events)
+    last_change = tell_story(events).lines[-2]
+    assert last_change.events[0].kind == "state"
+    assert last_change.omitted_before > 0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tercet.sim.common.objects import Component, ObjectId
@@ -126,6 +128,42 @@ def test_member_that_applies_late_or_differently_has_its_own_line() -> None:
     ]
     actors = [line.partition("applies")[0].split()[1:] for line in story_lines([*events], KEY)[1:-1]]
     assert actors == [["n1", "n2"], ["n3"], ["n4"]]
+
+
+@pytest.mark.parametrize(
+    ("server", "lines"),
+    [
+        ("n2", ["1.000 n1 applies", "1.001 c1 > n2 Range", "1.002 n2 applies"]),
+        ("n3", ["1.000 n1 n2 applies (n2 at 1.002)", "1.001 c1 > n3 Range"]),
+    ],
+)
+def test_shared_line_keeps_the_order_of_each_member_and_gives_a_late_time(
+    server: str, lines: list[str]
+) -> None:
+    read = request(1.001, "Range a", "old", KEY)
+    read.server = server
+    story = story_lines([applied(1.0, "n1", "x"), read, applied(1.002, "n2", "x")], KEY)
+    assert [" ".join(re.sub(r" entry.*-> x| a -> old", "", line).split()) for line in story[1:-1]] == lines
+
+
+def test_story_whose_shared_lines_are_split_keeps_its_length() -> None:
+    events: list[TimelineEvent] = []
+    for at in range(30):
+        own = DecisionEvent(
+            at=at + 0.001,
+            host="n2",
+            component=Component.LEASES,
+            decision=f"step {at}",
+            pattern=str(at),
+            objects=(KEY,),
+        )
+        events += (applied(at, "n1", str(at)), own, applied(at + 0.002, "n2", str(at)))
+    for event in events:
+        event.is_suspect = True
+    story = tell_story([ViolationEvent(at=100.0, violation="it is wrong", objects=(KEY,)), *events])
+    times = [event.at for line in story.lines for event in line.events]
+    assert times == sorted(times)
+    assert LINES_MAX - 2 <= len(story.lines) <= LINES_MAX
 
 
 def test_story_of_a_key_follows_its_lease_and_not_the_others() -> None:

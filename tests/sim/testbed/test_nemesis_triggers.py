@@ -136,14 +136,6 @@ def test_timeline_gives_the_trigger_the_cut_links_and_the_crash_after_its_fault(
     ]
 
 
-def test_timeline_shows_the_messages_that_a_slow_link_delays() -> None:
-    assert received("slow-link@0+10:a/b=300~send2:a")[1] == [
-        "fault: slow-link a->b, 300 ms",
-        "a sends to b, which will receive it 300 ms late",
-        "heal: slow-link a b",
-    ]
-
-
 def test_wait_until_healed_waits_for_scheduled_faults_and_discards_triggers() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         host = world.host("a")
