@@ -109,9 +109,8 @@ def shrink(
             return None
         expect(later_variants())
         result = run_variant(plan)
-        failures.append(
-            None if result is None else replace(result, error=None)
-        )  # the traceback would keep the world alive
+        # The traceback would keep the world alive.
+        failures.append(None if result is None else replace(result, error=None))
         return result
 
     def run_variant(plan: TestPlan) -> SimulationResult | None:

@@ -650,3 +650,45 @@ def test_fault_at_a_call_to_an_embedded_member_names_the_method() -> None:
 
     report = report_of(lambda world: world.clients[0].run(visit), plan="0,pause@0+20:c1~return6:c1")
     assert "right before the request Call hall.visit of c1 returns" in report
+
+
+@pytest.mark.costly
+def test_power_cut_that_the_test_makes_itself_is_not_said_to_be_needed() -> None:
+    def work() -> None:
+        with open("log", "w") as file:
+            file.write("order")
+        time.sleep(9)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("a", work)
+        await trio.sleep(1)
+        world.crash("a")
+        raise AssertionError
+
+    run = partial(run_test, scenario, WorldConfig(members=0, clients=0, limit=60))
+    shrunk = shrink(run, run(read_plan("0")))
+    assert "It needs" not in format_failure(shrunk, [], shrunk)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        ("pause@1000+300:c1^send2:c1/n1", r"Put.* sent at 1\.80"),
+        ("pause@1000+9000:c1^send1:c1/n1", "Put.* -> never sent"),
+        ("pause@1000+300:n1^send1:n1/c1", r"Put.* response sent at 1\.8"),
+        ("pause@1000+9000:n1^send1:n1/c1", "Put.* response never sent"),
+    ],
+)
+def test_request_to_a_member_has_the_times_at_which_its_messages_have_left(fault: str, text: str) -> None:
+    def put() -> None:
+        time.sleep(1.5)
+        call_gateway("kv/put", {"key": "YQ==", "value": "MQ=="})
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.clients[0].start(put)
+        await trio.sleep(3)
+        raise AssertionError
+
+    report = report_of(scenario, members=1, plan=f"0,{fault}")
+    assert re.search(text, report), report

@@ -291,6 +291,7 @@ def test_content_is_one_line_of_text(data, decode, content):
         ("cut-link", ("client", "sink"), ["lost: the link is cut"]),
         ("clog", ("sink",), ["lost: the link is clogged"]),
         ("power-cut", ("sink",), ["lost: a host is down"]),
+        ("stale-dns", ("sink",), ["lost: the host has another address"]),
         ("kill", ("sink",), ["never read: the port is closed"]),
         ("pause", ("sink",), ["never read"]),
         ("drop-message", ("client", "sink"), ["lost"]),
