@@ -1,8 +1,8 @@
 """The numbers of the events of a state machine.
 
 A subscriber may save its position anywhere. So a number is not used twice, even if a restore, an import or a
-deletion undoes its event. Each of those stores a *floor*: the highest number that the lost state may have
-used. The next event skips it, which leaves a *gap*. The numbers between two gaps are consecutive.
+deletion undoes its event. Each of those stores an *event floor*: the highest number that the lost state may
+have used. The next event skips it, which leaves a *gap*. The numbers between two gaps are consecutive.
 
 A subscriber may resume from the event before a gap, and from the last number of the gap, which no event has
 ever had. Any other position in a gap is that of an undone event.
