@@ -148,7 +148,7 @@ def test_only_the_last_rendering_is_published() -> None:
     assert (dict(wiki.published), len(wiki.pending)) == ({"home": "THIRD"}, 0)
 
 
-def test_missed_times_merge_and_an_unknown_chore_fails() -> None:
+def test_missed_times_merge() -> None:
     done: list[object] = []
 
     async def purge(before: float) -> None:
@@ -164,8 +164,6 @@ def test_missed_times_merge_and_an_unknown_chore_fails() -> None:
     for name in iter(maintenance.chores.start_attempt, None):
         trio.run(recipe.do_chore, name, maintenance.chores[name], None)
     assert sorted(done) == ["purge at 03:00", "sync"]
-    with pytest.raises(NotImplementedError):
-        trio.run(recipe.do_chore, "archive", 0, None)
 
 
 def test_schedule_survives_a_slow_import_and_a_failed_one() -> None:

@@ -1,11 +1,13 @@
-"""Keep a call from losing the value of an attribute that only one side's class has, unless it is the default.
+"""Keep a call from losing a value that only one side's class has a name for, unless it is the default.
 
 These failures use up no idempotency key, because the same call may succeed after the rollout.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -14,12 +16,14 @@ from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ..classes.definition import Definition, Function
+from ..declare import RENAME_ADVICE
 from ..errors import Failure
 from ..rows.layout import Rows, Write, is_scheduler_table
-from ..values.call_types import ANY, Description
-from ..values.codec import to_json
-from ..values.filled_attributes import Filled, Lacked
-from ..values.unknown_attributes import Typed, Unknown, default_as_json, unknown_attributes
+from ..values.arguments import by_name
+from ..values.codec import Codec, to_json
+from ..values.filled_attributes import NOTHING_LACKED, Filled, Lacked
+from ..values.shape import Shape
+from ..values.unknown_attributes import Typed, Unknown, default_as_json, remove_attributes, unknown_attributes
 
 _PATH_CHARACTERS_MAX: Final = 200  # in a message
 
@@ -27,85 +31,132 @@ _PATH_CHARACTERS_MAX: Final = 200  # in a message
 class OtherCaller(NamedTuple):
     """A caller whose types differ from those of the active class."""
 
-    description: Description
+    parameters: Mapping[str, Shape]  # in the caller's order, with the active class's names where it has them
+    active_names: Mapping[str, str]  # by the caller's name
     lacked: Lacked
 
 
 #: It has no defaults. Its omissions may be deliberate, so it lacks no attribute.
-BY_NAME: Final = OtherCaller(Description({}), Lacked((), frozenset(), ()))
+BY_NAME: Final = OtherCaller({}, {}, NOTHING_LACKED)
 
 
 def decode_without_loss(
     name: str, function: Function, caller: OtherCaller, arguments: str
 ) -> msgspec.Struct | Failure:
-    """Decode the JSON arguments of the method ``name``, unless that would drop the value of an attribute.
+    """Decode the JSON arguments of the method ``name``, unless that would drop an argument or an attribute.
 
-    An unknown attribute that has the caller's default is removed. May raise ``InvalidCall``.
+    Each argument reaches the parameter of its name. An unknown one that has the caller's default is removed,
+    and so is such an attribute. May raise ``InvalidCall``.
     """
+    own = function.types.description.values
     try:
-        values = msgspec.json.decode(arguments)
-        unknown = list(_unknown_in_arguments(function.types.description, caller.description, values))
-        lost = next((attribute for attribute in unknown if not attribute.has_default(default_as_json)), None)
+        sent = msgspec.json.decode(arguments or "[]")
+        values = _with_active_names(function, caller, sent)
+        if values is None:
+            return function.decode_arguments(arguments)  # it explains invalid arguments
+        # The arguments are compared as a record, whose attributes are the parameters.
+        sender = Typed(Shape("record", dict(caller.parameters)))
+        unknown = list(unknown_attributes("", values, sender, Typed(Shape("record", own))))
+        may_be_renamed = not own.keys() <= caller.parameters.keys()
+        lost = next((part for part in unknown if _is_lost(part, values, may_be_renamed)), None)
     except (msgspec.DecodeError, ValueError, TypeError, LookupError, RecursionError) as problem:
-        decoded = function.decode_arguments(arguments)  # it explains invalid arguments
-        if not arguments:
-            return decoded
+        function.decode_arguments(arguments)
         return Failure(Status.INVALID_ARGUMENT, f"{name}: its attributes cannot be checked: {problem!s:.200}")
-    if lost is None:
-        for attribute in reversed(unknown):  # so that the indexes of an array stay valid
-            del attribute.record[attribute.key]
-        return function.decode_arguments(to_json(values).decode() if unknown else arguments)
+    if lost is not None:
+        return _failure_for(name, function, caller, lost, values)
+    is_as_sent = values == sent or (isinstance(sent, list) and list(values) == list(own)[: len(values)])
+    if is_as_sent and not unknown:
+        return function.decode_arguments(arguments)
+    remove_attributes(unknown)
+    return function.decode_arguments(to_json(values).decode())
 
-    path = lost.path[:_PATH_CHARACTERS_MAX]
+
+def _with_active_names(function: Function, caller: OtherCaller, sent: Any) -> dict[str, Any] | None:
+    """Return plain JSON arguments by the names of the active class; None if they are invalid."""
+    if isinstance(sent, list):
+        return by_name(sent, function.parameters if caller is BY_NAME else list(caller.parameters))
+    if not isinstance(sent, dict):
+        return None
+    active_names = function.types.present_names if caller is BY_NAME else caller.active_names
+    values = {active_names.get(name, name): value for name, value in sent.items()}
+    return values if len(values) == len(sent) else None  # one argument may have come under both its names
+
+
+def _is_lost(unknown: Unknown, arguments: dict[str, Any], may_be_renamed: bool) -> bool:
+    """``may_be_renamed``: the active class has a parameter that the caller lacks."""
+    # If ``euros=10`` has become ``cents=500``, an argument that equals the old default still must not vanish.
+    is_parameter = unknown.record is arguments
+    return (is_parameter and may_be_renamed) or not unknown.has_default(default_as_json)
+
+
+def _failure_for(
+    name: str, function: Function, caller: OtherCaller, lost: Unknown, arguments: dict[str, Any]
+) -> Failure:
+    """Return the failure of a call that would lose a value. May raise ``InvalidCall``."""
+    path = lost.path.removeprefix(".")[:_PATH_CHARACTERS_MAX]
     if caller is BY_NAME:
-        function.decode_arguments(arguments)  # a misspelled attribute may also be missing
+        # This reports an unknown parameter. A misspelled attribute may also be missing.
+        function.decode_arguments(to_json(arguments).decode())
         text = f"{name} was not run: the argument has the unknown attribute {path}. Correct or remove it"
         return Failure(Status.INVALID_ARGUMENT, text)
-    return _unavailable(
+    if lost.record is arguments and lost.key not in function.parameter_types:
+        return unavailable(
+            f"{name} was not run: the active class has no parameter {path}. Pass a new parameter only once a "
+            f"majority of the voters has it. {RENAME_ADVICE}"
+        )
+    return unavailable(
         f"{name} was not run: the active class lacks the attribute {path}, so its value would be lost. "
         "Leave it at its default until a majority of the voters has it. A default that varies, such as a "
         "timestamp or an ID, counts as a value: declare such an attribute with the default None"
     )
 
 
-def _unknown_in_arguments(active: Description, caller: Description, values: Any) -> Iterator[Unknown]:
-    described = caller.values
-    if isinstance(values, list):
-        described = dict(zip(active.values, caller.values.values(), strict=False))
-        values = dict(zip(active.values, values, strict=False))
-    elif not isinstance(values, dict):
-        return
-    for name, shape in active.values.items():
-        yield from unknown_attributes(name, values.get(name), Typed(described.get(name, ANY)), Typed(shape))
-
-
 def erasure_failure(
     name: str, active: Definition, rows: Rows, writes: Sequence[Write], filled: Filled
 ) -> Failure | None:
     """Return the failure of the command ``name`` if its ``writes`` replace a value with a ``filled`` one."""
+    for field, changes in _changes_by_field(active, rows, writes).items():
+        # The rows of a table also count together, because the command may have moved a value to another key.
+        together = ([old for old, _ in changes], [new for _, new in changes])
+        for old, new in (*changes, together):
+            if attribute := filled.erased_attribute(old, new):
+                return unavailable(
+                    f"{name} was not applied: it would erase the attribute {attribute} in {field}, which "
+                    "the caller's class lacks. Update that program"
+                )
+    return None
+
+
+def _changes_by_field(
+    active: Definition, rows: Rows, writes: Sequence[Write]
+) -> dict[str, list[tuple[Any, Any]]]:
+    """Return the old and the new value of each row that ``writes`` change. A missing row is None."""
     tables = {
         table.group: table.value for field, table in active.tables.items() if not is_scheduler_table(field)
     }
     scalars = {scalar.row: scalar.codec for scalar in active.scalars.values()}
-    for group, key, new_row in writes:
-        if key is None or new_row is None:
-            continue  # a deletion
+    changes = defaultdict[str, list[tuple[Any, Any]]](list)
+    for (group, key), new_row in dict(_row_writes(rows, writes)).items():
         codec = scalars.get(key) if group == active.name else tables.get(group)
-        old_row = rows[group].get(key)
-        if codec is None or old_row is None:
-            continue
-        try:
-            old = codec.decode(old_row)
-        except Exception:  # overwriting is how an unreadable value is repaired
-            continue
-        if attribute := filled.erased_attribute(old, codec.decode(new_row)):
-            return _unavailable(
-                f"{name} was not applied: it would erase the attribute {attribute} in {codec.name}, which "
-                "this program's class lacks. Update this program"
-            )
+        if codec is not None:
+            changes[codec.name].append((_decoded(codec, rows[group].get(key)), _decoded(codec, new_row)))
+    return changes
+
+
+def _row_writes(rows: Rows, writes: Sequence[Write]) -> Iterator[tuple[tuple[str, bytes], bytes | None]]:
+    """Yield the group, the key and the new value of each write. Clearing a table deletes each of its rows."""
+    for group, key, new_row in writes:
+        for row_key in rows[group] if key is None else [key]:
+            yield (group, row_key), new_row
+
+
+def _decoded(codec: Codec, row: bytes | None) -> Any:
+    with suppress(Exception):  # overwriting is how an unreadable value is repaired
+        return None if row is None else codec.decode(row)
     return None
 
 
-def _unavailable(text: str) -> Failure:
+def unavailable(text: str) -> Failure:
+    """Return the failure that a caller raises as ``Unavailable``."""
     # With UNAVAILABLE, a client would try other members, although all of them give this response.
     return Failure(Status.FAILED_PRECONDITION, text, rpc.CallFailure.OTHER_VERSION)

@@ -1,13 +1,12 @@
-"""Compare the types of a caller with those of the active class, and reject a call that would misread an enum.
+"""Compare the types of a caller with those of the active class, and reject a call that could misread a value.
 
 A typed call carries the digest of its description (``values.call_types``). If that matches, nothing more
 runs. Otherwise the member asks for the description itself, and ``attributes`` checks each call with it.
-A caller whose signature has no record or enum sends no digest, and is not checked.
+A caller that sends no digest, such as a client in another language, is not compared.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -17,14 +16,14 @@ from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ..classes.definition import Function
+from ..declare import RENAME_ADVICE
 from ..errors import Failure
-from ..evolution.enums import corresponding_shapes, enum_problem
 from ..evolution.schema import Schema, event_label, last_version
-from ..values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description
+from ..values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description, read_description, reduced
 from ..values.filled_attributes import lacked_attributes
+from ..values.names import misreading, places, receiving_parameters
 from ..values.shape import Shape
-from .attributes import BY_NAME, OtherCaller
-from .compact_types import read_either_form
+from .attributes import BY_NAME, OtherCaller, unavailable
 from .requests import Calls
 
 TYPES_NEEDED: Final = Failure(
@@ -36,45 +35,75 @@ TYPES_NEEDED: Final = Failure(
 
 def compare_caller(function: Function, calls: Calls) -> OtherCaller | Failure | None:
     """Return how each of ``calls`` must be checked, or the failure of them all; None: not at all."""
+    types = function.types
     if not calls.version:
-        return BY_NAME if function.types.has_records else None
-    if calls.types_digest in (0, function.types.digest):
+        return BY_NAME if types.has_records or types.present_names else None
+    if calls.types_digest in (0, types.digest):
         return None
+    return _description_failure(function, calls) or _compare(
+        types, f"{calls.machine}.{function.name}", calls.types
+    )
+
+
+def description_of_caller(function: Function | None, calls: Calls) -> Description | Failure | None:
+    """Return the types of a caller; None if it sends none. ``function`` is None if the class lacks it."""
+    if not calls.version or not calls.types_digest:
+        return None
+    if function is not None and calls.types_digest == function.types.digest:
+        return function.types.description
+    return _description_failure(function, calls) or _read(calls.types)
+
+
+def _description_failure(function: Function | None, calls: Calls) -> Failure | None:
     if not calls.types:
         return TYPES_NEEDED
-    if len(calls.types) > DESCRIPTION_BYTES_MAX:
-        return _too_large(calls.types, DESCRIPTION_BYTES_MAX)
-    return _compare(function.types, f"{calls.machine}.{function.name}", calls.types)
+    # However large the enums of the active class are, a similar class fits.
+    bytes_max = DESCRIPTION_BYTES_MAX + (0 if function is None else len(function.types.encoded))
+    return _too_large(calls.types, bytes_max) if len(calls.types) > bytes_max else None
+
+
+@lru_cache(128)
+def _read(encoded: bytes) -> Description | Failure:
+    try:
+        return read_description(encoded)
+    except ValueError as problem:
+        return _invalid_description(problem)
 
 
 @lru_cache(128)
 def _compare(types: CallTypes, method: str, encoded: bytes) -> OtherCaller | Failure:
+    caller = _read(encoded)
+    if isinstance(caller, Failure):
+        return caller
     try:
-        caller = read_either_form(encoded)
+        return _other_caller(caller, types.description)
     except ValueError as problem:
-        return _invalid_description(problem)
-    active = types.description
-    parameters = list(_corresponding_parameters(active, caller))
-    places = [(f"the argument {name}", own, other) for name, own, other in parameters]
-    places.append(("the result", active.result, caller.result))
-    for path, own, other in places:
-        if problem_text := enum_problem(path, own, other.without_conversions()):
-            return _renumbered(f"call {method}", problem_text)
-    pairs = [pair for _, own, other in parameters for _, *pair in corresponding_shapes("", own, other)]
-    return OtherCaller(caller, lacked_attributes((own, other) for own, other in pairs))
+        return unavailable(
+            f"{method} was not run, because its types differ in the active class: {problem!s:.1000}"
+        )
 
 
-def _corresponding_parameters(active: Description, caller: Description) -> Iterator[tuple[str, Shape, Shape]]:
-    """Yield the name and both shapes of each parameter. A caller still reaches a renamed one by position."""
-    by_position = dict(zip(active.values, caller.values.values(), strict=False))
-    for name, shape in active.values.items():
-        other = caller.values.get(name) or by_position.get(name)
-        if other is not None:
-            yield name, shape, other
+def _other_caller(caller: Description, active: Description) -> OtherCaller:
+    """Compare the types of one method. Raises ``ValueError`` if no call of it is safe."""
+    active_names = receiving_parameters(caller.values, active.values)
+    parameters = {active_names.get(name, name): shape for name, shape in caller.values.items()}
+    pairs: list[tuple[Shape, Shape]] = []
+    for name, own in active.values.items():
+        if name in parameters:
+            if problem := misreading(f"the argument {name}", parameters[name], own):
+                raise ValueError(problem)
+            pairs += places(own, parameters[name])
+        elif not own.is_optional:
+            raise ValueError(
+                f"this program lacks the parameter {name}. Give a new one a default. {RENAME_ADVICE}"
+            )
+    if problem := misreading("the result", active.result, caller.result):
+        raise ValueError(problem)
+    return OtherCaller(parameters, active_names, lacked_attributes(pairs))
 
 
 def subscriber_failure(schema_row: bytes, machine: str, version: int, encoded: bytes) -> Failure | None:
-    """Return the failure of a subscriber that would misread an enum in its events; None if it would not.
+    """Return the failure of a subscriber that could misread its events; None if it cannot.
 
     A class that was converted between the two versions is left to the subscriber's check of versions.
 
@@ -91,10 +120,9 @@ def subscriber_failure(schema_row: bytes, machine: str, version: int, encoded: b
 
 @lru_cache(128)
 def _compare_events(schema_row: bytes, machine: str, version: int, encoded: bytes) -> Failure | None:
-    try:
-        subscriber = read_either_form(encoded)
-    except ValueError as problem:
-        return _invalid_description(problem)
+    subscriber = _read(encoded)
+    if isinstance(subscriber, Failure):
+        return subscriber
     active = msgspec.msgpack.decode(schema_row, type=Schema)
     conversions = active.known_conversions()
     for name, stored in active.stored_events.items():
@@ -105,14 +133,10 @@ def _compare_events(schema_row: bytes, machine: str, version: int, encoded: byte
         is_converted_by_subscriber = max(declared.conversion_versions(), default=0) > active.version
         if is_converted_by_cluster or is_converted_by_subscriber:
             continue
-        if problem_text := enum_problem(f"the event {name}", stored, declared.without_conversions()):
-            return _renumbered(f"subscribe to {machine}", problem_text)
+        if problem := misreading(f"the event {name}", reduced(stored), declared.without_conversions()):
+            text = f"this program cannot subscribe to {machine}, because its types differ in the active class"
+            return Failure(Status.INVALID_ARGUMENT, f"{text}: {problem:.1000}")
     return None
-
-
-def _renumbered(action: str, problem: str) -> Failure:
-    text = f"this program cannot {action}, because it numbers an enum differently from the active class"
-    return Failure(Status.INVALID_ARGUMENT, f"{text}: {problem[:1000]}")
 
 
 def _too_large(encoded: bytes, bytes_max: int) -> Failure:

@@ -16,7 +16,7 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ..rows.table import Table
-from ..values.codec import FROZEN_DICT
+from ..values.parts import FROZEN_DICT
 from ..values.records import record_of
 
 _MISSING: Final[Any] = object()

@@ -28,9 +28,9 @@ import msgspec
 
 from ..declare import Field, Method
 from ..rows.table import Table
-from ..values.codec import FROZEN_DICT
 from ..values.hints import signature
 from ..values.models import create_decoder
+from ..values.parts import FROZEN_DICT
 from ..values.records import record_of
 from ..values.type_rules import check_resolved, reject_omitted_defaults
 

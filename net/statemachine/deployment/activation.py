@@ -92,7 +92,8 @@ class Activation(Transaction):
 
         contents = contents_of(self.scope.rows, self.scope.definition.name, previous_schema)
         # Add such an entry for the existing events, and one for the timers, if they need conversions too.
-        stored |= _stored_events_and_timers(declared_schema, previous_schema, contents)
+        stored_commands = merged_commands(declared_schema, previous_schema, contents)
+        stored |= _stored_events_and_timers(declared_schema, previous_schema, contents, stored_commands)
         return replace(
             declared_schema,
             stored=stored,
@@ -101,8 +102,9 @@ class Activation(Transaction):
             # The types of all events and timer arguments that may be stored, whichever class wrote them. A
             # later class must be able to read these.
             stored_events=merged_events(declared_schema, previous_schema, contents),
-            stored_commands=merged_commands(declared_schema, previous_schema, contents),
+            stored_commands=stored_commands,
             conversions_of=merge_conversions(previous_schema.known_conversions(), conversions_of),
+            past_descriptions=previous_schema.descriptions_to_keep(),
         )
 
     def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:
@@ -308,7 +310,7 @@ def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
 
 
 def _stored_events_and_timers(
-    new_schema: Schema, old_schema: Schema, contents: Contents
+    new_schema: Schema, old_schema: Schema, contents: Contents, stored_commands: Mapping[str, Shape]
 ) -> dict[str, Stored]:
     """Describe the conversions that stored events and timers need once ``new_schema`` is active.
 
@@ -317,10 +319,11 @@ def _stored_events_and_timers(
 
     Args:
         contents: Tells which classes of event are retained.
+        stored_commands: The new ``Schema.stored_commands``, which have the former names of the parameters.
     """
     retained_events = {name: shape for name, shape in new_schema.events.items() if name in contents.events}
     stored_by_target = {}
-    for target, shapes in ((EVENTS, retained_events), (TIMERS, new_schema.commands)):
+    for target, shapes in ((EVENTS, retained_events), (TIMERS, stored_commands)):
         migrations = _migrations_after_activation(old_schema, target, shapes, new_schema.version)
         if migrations:
             stored_by_target[target] = Stored(

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from ..values.call_types import present_names
 from ..values.codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
 from ..values.shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 from .schema import Migration, Stored
@@ -305,15 +306,21 @@ def convert_json(
     Raises:
         TypeError: A conversion has failed.
     """
-    migrations_of_name = [
-        Migration(migration.stamp, migration.shape.parts[name])
-        for migration in migrations
-        if name in migration.shape.parts
-    ]
-    converter = Converter(migrations_of_name, functions, is_json=True)
-    old = msgspec.json.decode(stored_json or "[]")  # an empty text means that there are no arguments
-    new = converter.apply(stamp=writer_version, data=old)
-    return to_json(new).decode()
+    data = msgspec.json.decode(stored_json or "[]")  # an empty text means that there are no arguments
+    for migration in migrations:
+        shape = migration.shape.parts.get(name)
+        if shape is not None and writer_version < migration.stamp:
+            converter = Converter([Migration(migration.stamp, shape)], functions, is_json=True)
+            data = converter.apply(writer_version, with_present_names(data, shape))
+    return to_json(data).decode()
+
+
+def with_present_names(arguments: Any, shape: Shape) -> Any:
+    """Return the plain arguments of a timer with the names that the parameters in ``shape`` have now."""
+    if not isinstance(arguments, dict):
+        return arguments
+    new_names = present_names(shape.parts_by_name())
+    return {new_names.get(name, name): value for name, value in arguments.items()}
 
 
 class StampedCodec(Codec):
@@ -327,14 +334,13 @@ class StampedCodec(Codec):
         "_base",
         "_converter",
         "_has_hidden_attributes",
-        "_only_decodes",
         "_shape",
         "_stamp_prefix",
         "_stored_forms",
     )
 
     def __init__(
-        self, base: Codec, stored: Stored, functions: ConversionsByName, stored_forms: StoredForms | None
+        self, base: Codec, stored: Stored, functions: ConversionsByName, stored_forms: StoredForms
     ) -> None:
         """Wrap the codec of a field, so that it can read the values of earlier classes.
 
@@ -344,7 +350,7 @@ class StampedCodec(Codec):
             functions: The user's conversions, by name.
             stored_forms: Remembers the data from which the running call has decoded each record, so that
                 attributes which this class lacks (hidden ones) are written back. All fields share it, because
-                a call may move a record from one to another. None: the codec only decodes.
+                a call may move a record from one to another.
         """
         # ``Codec.__init__`` is not called, because ``base`` does the work. Set only its public attributes.
         self.name = base.name
@@ -358,8 +364,7 @@ class StampedCodec(Codec):
         #: The start of a row that has had all migrations.
         self._stamp_prefix = stamp_prefix(stored.stamp)
         self._converter = Converter(stored.migrations, functions)
-        self._only_decodes = stored_forms is None
-        self._stored_forms = {} if stored_forms is None else stored_forms
+        self._stored_forms = stored_forms
 
     def is_current(self, row: bytes) -> bool:
         """Return whether a stored value needs no migration."""
@@ -390,9 +395,8 @@ class StampedCodec(Codec):
         without_hidden = _copy_plain_data(with_hidden)
         _remove_hidden_attributes(self._shape, without_hidden, enclosing=_TOP_LEVEL)
         value = self._to_declared_type(without_hidden)
-        if not self._only_decodes:
-            # Link each record in ``value`` to its part of ``with_hidden``, where ``encode`` finds attributes.
-            self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
+        # Link each record in ``value`` to its part of ``with_hidden``, where ``encode`` finds attributes.
+        self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
         return value
 
     def _to_declared_type(self, plain: Any) -> Any:

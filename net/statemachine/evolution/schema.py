@@ -19,13 +19,16 @@ from msgspec.structs import replace
 from tercet.core.group import Group
 
 from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field, is_scheduler_table
+from ..values.call_types import Description, describe
 from ..values.shape import TABLE, UNION, VERSION_MAX, Shape
 from .enums import enum_problem, has_numbered_enum
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)
+#: After this many changes of a command's types, a caller with other types no longer gets an older result.
+PAST_DESCRIPTIONS_MAX: Final = 8
 _STAMP_MAX: Final = 2**32 - 1
-#: The levels of a shape in an imported schema. A stored value has at most ``codec.NESTING_MAX`` levels.
+#: The levels of a shape in an imported schema. A stored value has at most ``round_trip.NESTING_MAX`` levels.
 _DEPTH_MAX: Final = 150
 
 #: The version and the name of each conversion, in ascending order.
@@ -60,9 +63,9 @@ class Contents(msgspec.Struct, array_like=True):
 class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
     """The version and the types of a class. Classes with equal schemas can serve the same state.
 
-    Only the active schema has the attributes from ``stored`` to ``conversions_of``, which take no part in
-    comparisons. ``stored`` has an entry for each field, including hidden ones, and for ``layout.EVENTS`` and
-    ``layout.TIMERS`` while they need conversions.
+    Only the active schema has ``past_descriptions`` and the attributes from ``stored`` to ``conversions_of``,
+    which take no part in comparisons. ``stored`` has an entry for each field, including hidden ones, and for
+    ``layout.EVENTS`` and ``layout.TIMERS`` while they need conversions.
     """
 
     version: int
@@ -79,8 +82,10 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
     exported: Contents | None = None  # only in an export, so that an import is checked before it has rows
     #: ``Definition.conversions_of`` for all classes so far, because a class may drop its conversions.
     conversions_of: dict[str, Conversions] = {}
-    #: By command: the type of its result if that contains an enum, because results are stored for retries.
-    results: dict[str, Shape] = {}
+    results: dict[str, Shape] = {}  # by command, because idempotency keys store results
+    periodic: dict[str, tuple[str, ...]] = {}  # the keys of the periodic jobs, by job table
+    #: By command, oldest first: its other types in earlier classes, whose results may still be stored.
+    past_descriptions: dict[str, tuple[Description, ...]] = {}
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Schema):
@@ -103,6 +108,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
             self.events,
             self.commands,
             self.results,
+            self.periodic,
         )
 
     def __ne__(self, other: object) -> bool:
@@ -113,6 +119,22 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
         shapes = self.commands | {event_label(name): shape for name, shape in self.events.items()}
         declared = {name: conversions_in(shape) for name, shape in shapes.items()}
         return merge_conversions(self.conversions_of, declared)
+
+    def descriptions_of(self, command: str) -> list[Description]:
+        """Return the types that a command has had, oldest first. They end with the present ones, if any."""
+        descriptions = list(self.past_descriptions.get(command, ()))
+        if command in self.commands and command in self.results:  # an earlier build omits most results
+            parameters = self.commands[command].without_conversions().parts_by_name()
+            descriptions.append(describe(parameters, self.results[command].without_conversions()))
+        return descriptions
+
+    def descriptions_to_keep(self) -> dict[str, tuple[Description, ...]]:
+        """Return the ``past_descriptions`` of the schema that replaces this one."""
+        kept = {}
+        for command in {**self.past_descriptions, **self.results}:
+            by_digest = {description.digest(): description for description in self.descriptions_of(command)}
+            kept[command] = tuple(by_digest.values())[-PAST_DESCRIPTIONS_MAX:]
+        return kept
 
     def is_complete(self) -> bool:
         """Return whether this schema is valid as an active schema, as it is after every activation.
@@ -145,6 +167,9 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
     def _top_level_shapes(self) -> Iterator[Shape]:
         """Yield the shapes of all fields, events, commands and migrations, both declared and stored."""
         yield from self.results.values()
+        for descriptions in self.past_descriptions.values():
+            for description in descriptions:
+                yield from (*description.values.values(), description.result)
         for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
             yield from shapes.values()
         for stored in self.stored.values():

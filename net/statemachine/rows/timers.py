@@ -92,9 +92,8 @@ class TimerQueue:
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
-        # A timer stores its arguments by name, as a JSON object, or by position, as a JSON array. The two
-        # styles are counted separately, because they limit how a new version of the class may change the
-        # command. For example, it may rename a parameter only if no timer passes it by name.
+        # A timer stores its arguments by name, as a JSON object. That of a failed job stores them by
+        # position, and so may one from an earlier build. While one is pending, no parameter can move.
         key = _count_key(timer.method, by_name=timer.arguments.startswith("{"))
         row = self._rows[self._counts_group].get(key)
         count = 0 if row is None else msgspec.msgpack.decode(row)

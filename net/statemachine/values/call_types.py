@@ -1,7 +1,6 @@
 """The *description* of the types in a call or a subscription, by which a member checks its caller.
 
-It has only what two releases can disagree on without a decoding error: the attributes of records, with their
-defaults, and the names and values of enums. Every other type is reduced to ``ANY``.
+It has every name and type that ``names`` compares, and the defaults of the parameters and their attributes.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from .names import ANY, UNTYPED
 from .shape import UNION, Shape, shape_of
 
-#: The size of all descriptions in one request. It bounds the work of comparing them.
+#: By how much a caller's description may exceed the active class's, and the size of all those in a batch.
 DESCRIPTION_BYTES_MAX: Final = 128 << 10
-ANY: Final = Shape("any")
 SETS: Final = ("set", "frozenset")
 _DEPTH_MAX: Final = 150
-#: The alternatives of a union that have the same tag, or none. Each is compared with each of the other side.
-_SIMILAR_ALTERNATIVES_MAX: Final = 8
+#: The alternatives of a union that have the same tag, or none. A value is tried against each of them.
+_SIMILAR_ALTERNATIVES_MAX: Final = 9
 
 _cached_shape: Final = lru_cache(4096)(shape_of)
 
@@ -34,28 +33,44 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     values: dict[str, Shape]  # by the name of the parameter, in order, or by that of the event class
     result: Shape = ANY
 
+    def digest(self) -> int:
+        """Return a number that is never 0, and that descriptions with the same names and types share.
+
+        Idempotency keys store it, so a later build must compute the same number.
+        """
+        # The defaults of a factory may differ between two processes of one release.
+        values = [(name, _without_defaults(shape)) for name, shape in self.values.items()]
+        data = msgspec.msgpack.encode((values, _without_defaults(self.result)), order="deterministic")
+        return int.from_bytes(blake2b(data, digest_size=8).digest()) | 1
+
 
 class CallTypes:
-    """The types of one method. Creating this calls the default factories in its parameters once.
+    """The types of one method, from the shapes of its parameters and of its result.
 
     Attributes:
         encoded: The ``description``, for ``CallRequest.types``.
-        digest: For ``CallRequest.types_digest``; 0 if there is nothing to describe.
+        digest: For ``CallRequest.types_digest``.
         has_records: Whether a parameter contains a record.
+        present_names: The name of each renamed parameter, by its former name.
     """
 
-    def __init__(self, parameters: Mapping[str, Any], result: Any) -> None:
-        shapes = {name: shape_with_defaults(kind) for name, kind in parameters.items()}
-        values = {name: reduced(shape) for name, shape in shapes.items()}
-        self.description = Description(values, reduced_to_enums(shape_of(result)))
+    def __init__(self, parameters: Mapping[str, Shape], result: Shape) -> None:
+        self.description = describe(parameters, result)
         self.encoded = msgspec.msgpack.encode(self.description)
-        self.has_records = any(part.is_record for shape in values.values() for part in shape.nested())
-        self.digest = 0
-        if self.has_records or any(map(_has_enum, (*values.values(), self.description.result))):
-            # The defaults of a factory may differ between two processes of one release.
-            constant = {name: _without_defaults(shape) for name, shape in values.items()}
-            data = msgspec.msgpack.encode((constant, self.description.result))
-            self.digest = int.from_bytes(blake2b(data, digest_size=8).digest()) | 1
+        self.digest = self.description.digest()
+        self.has_records = any(part.is_record for shape in parameters.values() for part in shape.nested())
+        self.present_names = present_names(parameters)
+
+
+def describe(values: Mapping[str, Shape], result: Shape | None = None) -> Description:
+    """Return the description of a method's parameters and result, or of event classes by name."""
+    shapes = {name: reduced(shape) for name, shape in values.items()}
+    return Description(shapes, ANY if result is None else reduced(result))
+
+
+def present_names(parameters: Mapping[str, Shape]) -> dict[str, str]:
+    """Return the name of each renamed parameter, by each of its former names."""
+    return {former: name for name, shape in parameters.items() for former in shape.former_names}
 
 
 def shape_with_defaults(annotation: Any) -> Shape:
@@ -75,37 +90,14 @@ def _is_hashable(annotation: Any) -> bool:
     return True
 
 
-def describe_events(shapes: Mapping[str, Shape]) -> bytes:
-    """Return ``EventsRequest.types`` for the shapes of event classes by name; empty if none has an enum."""
-    values = {name: reduced_to_enums(shape) for name, shape in shapes.items() if _has_enum(shape)}
-    return msgspec.msgpack.encode(Description(values)) if values else b""
-
-
 def reduced(shape: Shape) -> Shape:
-    """Return a shape without the parts that contain no record, enum or set."""
+    """Return a shape without its constraints, and with the values of an enum only once."""
     kind, _, _constraints = shape.kind.partition("(")
-    parts = {key: reduced(part) for key, part in shape.parts.items()}
-    if shape.is_record:
-        for key, part in shape.parts.items():
-            parts[key] = replace(parts[key], attribute=part.attribute, default=part.default)
-    else:
-        parts = {key: part for key, part in parts.items() if part != ANY}
-        is_set = kind in SETS  # its order does not count when it is compared with a default
-        if not (parts or shape.members or shape.is_recursive_reference or is_set):
-            return ANY
-    return replace(shape, kind=kind, parts=parts, is_optional=False, attribute="", default=None)
-
-
-def reduced_to_enums(shape: Shape) -> Shape:
-    """Return a shape without the parts that contain no enum. The conversions of the other parts remain."""
-    if not _has_enum(shape):
-        return ANY
-    parts = {key: reduced_to_enums(part) for key, part in shape.parts.items() if _has_enum(part)}
-    return replace(shape, parts=parts, is_optional=False, attribute="")
-
-
-def _has_enum(shape: Shape) -> bool:
-    return any(part.members for part in shape.nested())
+    if kind in ("any", "custom"):  # these are the annotations ``Any`` and ``object``
+        kind = UNTYPED.kind
+    is_named_enum = kind == "enum" and bool(shape.members)
+    parts = {} if is_named_enum else {key: reduced(part) for key, part in shape.parts.items()}
+    return replace(shape, kind=kind, parts=parts)
 
 
 def _without_defaults(shape: Shape) -> Shape:

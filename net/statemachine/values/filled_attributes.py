@@ -7,23 +7,30 @@ a command may copy one from the class of its parameter into another class.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from .codec import _parts_of, encode, fill_defaults
+from .codec import encode
+from .parts import fill_defaults, parts_of
 from .records import record_of
 from .shape import Shape
+from .unknown_attributes import Typed, absent_attributes
 
 
 class Attribute(NamedTuple):
     """An attribute of a record. A shape does not name its class, so all its attributes identify that."""
 
     name: str
-    of_record: frozenset[str]
+    of_record: tuple[str, ...]  # sorted
+
+    def is_same(self, other: Attribute) -> bool:
+        """Return whether ``other`` is this attribute, in a release that may have added or removed others."""
+        fewer, more = sorted((set(self.of_record), set(other.of_record)), key=len)
+        return self.name == other.name and fewer <= more
 
 
 class Lacked(NamedTuple):
@@ -35,23 +42,58 @@ class Lacked(NamedTuple):
 
 
 def lacked_attributes(pairs: Iterable[tuple[Shape, Shape]]) -> Lacked:
-    """Compare the shapes that the active class and a caller have at each place."""
+    """Compare the shapes that the active class and a caller have at each of their ``names.places``."""
     missing: dict[Attribute, Shape] = {}
     known = set()
     for active, caller in pairs:
-        if not (active.is_record and caller.is_record):
-            continue
-        names = [part.attribute or active.part_name(key) for key, part in active.parts.items()]
-        of_record = frozenset(names)
-        for position, key in enumerate(active.parts):
-            attribute = Attribute(names[position], of_record)
-            is_known = position < len(caller.parts) if active.is_array else key in caller.parts
-            if is_known:
+        for key, attribute in _attributes_of(active).items():
+            if key in caller.parts:
                 known.add(attribute)
             else:
                 missing[attribute] = active.parts[key]
+    return _lacked(missing, known)
+
+
+def lacked_by_timer(
+    parameters: Mapping[str, Shape], arguments: Any, inherited: Sequence[Attribute]
+) -> Lacked:
+    """Return the attributes in a command's parameters that the author of a timer could not see.
+
+    Args:
+        arguments: The timer's arguments by name, as plain data. A timer stores every default, so an attribute
+            that they omit is newer than the timer.
+        inherited: What the caller that has set the timer lacked.
+    """
+    missing: dict[Attribute, Shape] = {}
+    for name, shape in parameters.items():
+        for record, key in absent_attributes(arguments.get(name), Typed(shape)):
+            missing[_attributes_of(record)[key]] = record.parts[key]
+    if not missing and not inherited:
+        return NOTHING_LACKED
+    known = set()
+    for record in (part for shape in parameters.values() for part in shape.nested()):
+        for key, attribute in _attributes_of(record).items():
+            known.add(attribute)
+            if any(map(attribute.is_same, inherited)):
+                missing[attribute] = record.parts[key]
+    return _lacked(missing, known)
+
+
+def _attributes_of(shape: Shape) -> dict[str, Attribute]:
+    """Return the attributes of a record by their keys in ``Shape.parts``; {} for another type."""
+    if not shape.is_record:
+        return {}
+    names = {key: part.attribute or shape.part_name(key) for key, part in shape.parts.items()}
+    of_record = tuple(sorted(names.values()))
+    return {key: Attribute(name, of_record) for key, name in names.items()}
+
+
+def _lacked(missing: dict[Attribute, Shape], known: set[Attribute]) -> Lacked:
     without_default = tuple(attribute for attribute, shape in missing.items() if shape.default is None)
     return Lacked(tuple(missing), frozenset(known - missing.keys()), without_default)
+
+
+NOTHING_LACKED: Final = Lacked((), frozenset(), ())
 
 
 class _Values:
@@ -88,6 +130,13 @@ class Filled:
     def __bool__(self) -> bool:
         return bool(self._values)
 
+    def attributes_in(self, value: Any) -> tuple[Attribute, ...]:
+        """Return the attributes in ``value`` that still have a filled value."""
+        occurrences = self._occurrences(value)
+        return tuple(
+            sorted({where for where, part, _ in occurrences if part in self._values.get(where.name, ())})
+        )
+
     def erased_attribute(self, old: Any, new: Any) -> str:
         """Return an attribute whose value in ``old`` has given way to a filled one in ``new``; else "".
 
@@ -117,18 +166,18 @@ class Filled:
 
     def _occurrences(self, value: Any) -> Iterator[tuple[Attribute, Any, Any]]:
         """Yield each attribute with a missing name, its value and its record, unless the caller has it."""
-        parts = _parts_of(value)
+        parts = parts_of(value)
         if parts is None:
             return
         record = record_of(type(value))
         if record is not None:
             for name in dict.fromkeys(missing.name for missing in self._lacked.missing):
-                attribute = Attribute(name, frozenset(record.names))
+                attribute = Attribute(name, tuple(sorted(record.names)))
                 if name in record.names and attribute not in self._lacked.known:
                     yield attribute, getattr(value, name, None), value
         elif isinstance(value, dict):  # it may be a ``TypedDict``, which omits an attribute without a value
             for attribute in self._lacked.without_default:
-                if value.keys() <= attribute.of_record:
+                if value.keys() <= set(attribute.of_record):
                     yield attribute, value.get(attribute.name, UNSET), value
         for part in parts:
             yield from self._occurrences(part)

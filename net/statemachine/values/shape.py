@@ -15,8 +15,9 @@ import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict, replace
 
-from .codec import encode, fill_defaults, preserve_offsets
+from .codec import encode, preserve_offsets
 from .models import tag_enum, wire_type_info
+from .parts import fill_defaults
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
@@ -79,6 +80,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     # These describe an attribute of a record.
     is_optional: bool = False  # stored values may lack it
     attribute: str = ""  # its name in Python, if it is stored under another one
+    former_names: tuple[str, ...] = ()  # of a renamed parameter
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
@@ -107,6 +109,10 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
             return key
         _position, _, name = key.partition(":")
         return name
+
+    def parts_by_name(self) -> dict[str, Shape]:
+        """Return the attributes of a record in order, by their names without a position."""
+        return {self.part_name(key): part for key, part in self.parts.items()}
 
     def alternatives(self) -> list[Shape]:
         """Return the alternatives of a union. Any other shape is its own only alternative."""
@@ -162,20 +168,9 @@ def table_shape(key: Any, value: Shape) -> Shape:
     return Shape(TABLE, {"key": _as_key_shape(shape_of(key)), "value": value})
 
 
-def arguments_shape(
-    parameters: Mapping[str, Any], optional: Collection[str], conversions: ConversionsByClass
-) -> Shape:
-    """Return the shape of the arguments of a method, from the types of its parameters in order.
-
-    Args:
-        optional: The parameters that have a default.
-    """
-    # The arguments are described as a record that is stored as an array, with one attribute for each
-    # parameter. The keys of such a record's parts have the form "POSITION:NAME".
-    parts = {}
-    for position, (name, kind) in enumerate(parameters.items()):
-        shape = shape_of(kind, conversions)
-        parts[f"{position}:{name}"] = replace(shape, is_optional=name in optional)
+def arguments_shape(parameters: Mapping[str, Shape]) -> Shape:
+    """Return the shape of a method's arguments: an array record with an attribute for each parameter."""
+    parts = {f"{position}:{name}": shape for position, (name, shape) in enumerate(parameters.items())}
     return Shape("record", parts, is_array=True)
 
 
@@ -365,11 +360,15 @@ def _unparameterized(cls: Any) -> Any:
 def _encoded_default(field: types.Field) -> bytes | None:
     """Return the default of an attribute in msgpack; None if it has none. This may call its factory."""
     has_factory = field.default_factory is not msgspec.NODEFAULT
-    value = field.default_factory() if has_factory else field.default
+    return encode_default(field.name, field.default_factory() if has_factory else field.default)
+
+
+def encode_default(name: str, value: Any) -> bytes | None:
+    """Return ``Shape.default`` for the default of an attribute or a parameter. May raise ``TypeError``."""
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
     fill_defaults(value)
-    return preserve_offsets(value, encode(value), f"the default of {field.name}")
+    return preserve_offsets(value, encode(value), f"the default of {name}")
 
 
 # ---- plain data

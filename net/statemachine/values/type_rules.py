@@ -152,7 +152,7 @@ def has_untyped_part(annotation: Any) -> bool:
 def has_class_defaults(annotation: Any, *, only_without_init: bool = False) -> bool:
     """Return whether a type has a dataclass whose instances may leave a default in the class.
 
-    msgspec does not encode such a default (see ``codec.fill_defaults``).
+    msgspec does not encode such a default (see ``parts.fill_defaults``).
 
     Args:
         only_without_init: Count only the fields with ``init=False``, which even a new instance leaves there.

@@ -1,15 +1,16 @@
-"""Find the attributes in plain data that the receiver's class lacks, and that decoding would drop."""
+"""Find the attributes that plain data has and the receiver's class lacks, or the reverse."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
-from .call_types import ANY, SETS
+from .call_types import SETS
 from .codec import to_json
-from .shape import EnclosingRecords, Shape, as_plain, resolve_shape
+from .names import ANY, is_integer
+from .shape import UNION, EnclosingRecords, Shape, as_plain, resolve_shape
 
 
 class Typed(NamedTuple):
@@ -30,28 +31,29 @@ class Typed(NamedTuple):
             return Typed(part, self.enclosing)
         if shape.tag and key == (0 if shape.is_array else shape.tag[0]):
             return Typed(ANY)
-        attribute = shape.parts.get(self._part_key(key))
+        attribute = shape.parts.get(self.part_key(key))
         return None if attribute is None else Typed(attribute, (*self.enclosing, shape))
 
     def name(self, key: Any) -> str:
         """Return the name of the attribute at a key or an index of a record, or else that key."""
-        return self.shape.part_name(self._part_key(key)) or str(key)
+        return self.shape.part_name(self.part_key(key)) or str(key)
 
-    def _part_key(self, key: Any) -> str:
+    def part_key(self, key: Any) -> str:
+        """Return the key of ``Shape.parts`` for a key or an index of a record; "" if it is past the end."""
         if not self.shape.is_array or not isinstance(key, int):
             return str(key)
         position = key - 1 if self.shape.tag else key
         keys = list(self.shape.parts)
-        return keys[position] if position < len(keys) else ""
+        return keys[position] if 0 <= position < len(keys) else ""
 
 
 class Unknown(NamedTuple):
-    """An attribute that the receiver lacks."""
+    """An attribute that the receiver lacks, or a member of a flag."""
 
     path: str  # as in "flag.only_users"
     record: Any  # the dict or the list that has it
     key: Any
-    sender: Typed | None  # None: the sender has not described it
+    sender: Typed | None  # None: the sender has not described it, or it is a member of a flag
 
     def has_default(self, read_default: Callable[[bytes], Any]) -> bool:
         """Return whether it has the sender's default. ``read_default`` decodes ``Shape.default``."""
@@ -85,6 +87,51 @@ def unknown_attributes(path: str, data: Any, sender: Typed, receiver: Typed) -> 
         elif isinstance(data[key], dict | list):
             inner_path = f"{path}.{receiver.name(key)}" if shape.is_record else path
             yield from unknown_attributes(inner_path, data[key], sender.part(key) or Typed(ANY), received)
+        elif received.shape.kind in ("enum", UNION) and type(data[key]) is int:
+            if member := _unknown_flag_member(data[key], sender.part(key) or Typed(ANY), received):
+                yield Unknown(f"{path}.{receiver.name(key)}.{member}", data, key, None)
+
+
+def _unknown_flag_member(bits: int, sender: Typed, receiver: Typed) -> str:
+    """Return a member in ``bits`` that only the sender has, which an ``IntFlag`` would accept; or ""."""
+    flag = receiver.resolve(bits).shape
+    if not flag.flag_bits:
+        return ""
+    for value in flag.members.values():
+        bits &= ~int(value)
+    members = sender.resolve(bits).shape.members
+    return next((name for name, value in members.items() if is_integer(value) and bits & int(value)), "")
+
+
+def remove_attributes(unknown: Sequence[Unknown]) -> None:
+    """Remove the result of ``unknown_attributes`` from its data."""
+    for attribute in reversed(unknown):  # so that the indexes of an array stay valid
+        del attribute.record[attribute.key]
+
+
+def without_unknown_attributes(data: Any, receiver: Shape) -> Any:
+    """Remove the attributes that ``receiver`` lacks from plain ``data``, and return it.
+
+    Most decoders ignore them, but not that of a ``NamedTuple``, or of a class that forbids them.
+    """
+    remove_attributes(list(unknown_attributes("", data, Typed(ANY), Typed(receiver))))
+    return data
+
+
+def absent_attributes(data: Any, receiver: Typed) -> Iterator[tuple[Shape, str]]:
+    """Yield each record in plain ``data`` that omits an attribute with a default, and its key."""
+    if not isinstance(data, dict | list):
+        return
+    receiver = receiver.resolve(data)
+    items = data if isinstance(data, dict) else dict(enumerate(data))
+    if receiver.shape.is_record:
+        present = set(map(receiver.part_key, items))
+        for key, part in receiver.shape.parts.items():
+            if key not in present and part.default is not None:
+                yield receiver.shape, key
+    for key, item in items.items():
+        if isinstance(item, dict | list):
+            yield from absent_attributes(item, receiver.part(key) or Typed(ANY))
 
 
 def _is_equal(typed: Typed, value: Any, default: Any, read_default: Callable[[bytes], Any]) -> bool:

@@ -20,7 +20,7 @@ from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
-from tercet.net.statemachine.values.call_types import CallTypes
+from tercet.net.statemachine.values.call_types import shape_with_defaults
 
 from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.callers import typed_call
@@ -158,7 +158,7 @@ def test_factory_runs_once_when_the_class_is_defined() -> None:
 
 
 def test_unhashable_annotation_is_described() -> None:
-    assert CallTypes({"value": Annotated[New, []]}, None).has_records
+    assert shape_with_defaults(Annotated[New, []]).is_record
 
 
 def test_failing_factory_leaves_the_other_defaults() -> None:
@@ -367,5 +367,5 @@ def test_worker_that_lacks_an_attribute_gets_only_jobs_that_leave_it_at_its_defa
     assert active.encode_for(worker.shape, (1, [New(True, ["ann"])])) == b""
     assert active.encode_for(active.shape, (1, [New(True, ["ann"])]))
     assert not why_unreadable(active.shape, worker.shape, is_strict=False)
-    assert "lacks the attribute users" in why_unreadable(active.shape, worker.shape, is_strict=True)
+    assert "users is stored, but" in why_unreadable(active.shape, worker.shape, is_strict=True)
     assert not why_unreadable(worker.shape, active.shape, is_strict=True)

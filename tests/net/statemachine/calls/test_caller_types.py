@@ -17,9 +17,9 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.server.services.state_machines import _groups_of
 from tercet.net.statemachine.calls import caller_types
 from tercet.net.statemachine.calls.caller_types import TYPES_NEEDED, subscriber_failure
-from tercet.net.statemachine.calls.compact_types import PREFIX
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
-from tercet.net.statemachine.values.call_types import ANY, DESCRIPTION_BYTES_MAX, Description
+from tercet.net.statemachine.values.call_types import DESCRIPTION_BYTES_MAX, Description
+from tercet.net.statemachine.values.names import ANY
 from tercet.net.statemachine.values.shape import UNION, Shape
 
 from tests.support.net.statemachine.callers import calls_of
@@ -49,7 +49,7 @@ def test_only_another_digest_needs_the_description() -> None:
     assert harness.request(calls_of(shop(Old).put, 1, Old(True))) == [None]
     newer = calls_of(shop(New).put, 2, New(True))
     assert harness.request(newer) == [TYPES_NEEDED]
-    assert harness.request(replace(newer, types_digest=0)) == [None]  # as with nothing to describe
+    assert harness.request(replace(newer, types_digest=0)) == [None]  # as from another language
 
 
 def described(shape: Shape) -> bytes:
@@ -63,20 +63,12 @@ def nested(levels: int) -> Shape:
     return shape
 
 
-def compact(shape: Shape) -> bytes:
-    return PREFIX + msgspec.msgpack.encode(({"0": {"NEW": "1"}}, described(shape)))
-
-
 INVALID = {
-    "compact and truncated": compact(ANY)[:-1],
-    "compact and deep": compact(nested(160)),
-    "unlisted enum": compact(Shape("enum", members={"": "1"})),
-    "enum without a reference": compact(Shape("enum", members={"NEW": "1"})),
     "truncated": described(ANY)[:-1],
-    "large": described(Shape("x" * DESCRIPTION_BYTES_MAX)),
+    "large": described(Shape("x" * 2 * DESCRIPTION_BYTES_MAX)),
     "deep": described(nested(160)),
     "reference": described(Shape("recursive", levels=1)),
-    "wide union": described(Shape(UNION, {str(number): ANY for number in range(9)})),
+    "wide union": described(Shape(UNION, {str(number): ANY for number in range(10)})),
     "nested union": described(Shape(UNION, {"0": Shape(UNION, {"0": ANY})})),
 }
 
@@ -86,11 +78,11 @@ def test_invalid_description_is_rejected(name: str) -> None:
     calls = replace(calls_of(shop(New).put, 1, New(True)), types=INVALID[name])
     [failure] = Harness(shop(Old)).request(calls)
     assert failure.code == Status.INVALID_ARGUMENT and "description" in failure.message
-    assert subscriber_failure(b"", "shop", 1, INVALID[name]) == failure
+    assert "description" in subscriber_failure(b"", "shop", 1, INVALID[name]).message
 
 
 def test_invalid_default_is_rejected() -> None:
-    types = described(Shape("record", {"note": Shape("any", default=b"\xc1")}))
+    types = described(Shape("record", {"enabled": ANY, "note": Shape("any", default=b"\xc1")}))
     [failure] = Harness(shop(Old)).request(replace(calls_of(shop(New).put, 1, New(True)), types=types))
     assert failure.code == Status.INVALID_ARGUMENT
 

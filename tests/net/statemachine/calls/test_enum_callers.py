@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import make_dataclass
 from enum import IntEnum
 from functools import cache
 from types import GenericAlias
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 
@@ -19,9 +21,8 @@ from tercet.net.statemachine.calls.caller_types import subscriber_failure
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.rows.layout import SCHEMAS
-from tercet.net.statemachine.values.call_types import describe_events
+from tercet.net.statemachine.values.call_types import describe
 
-from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum
 from tests.support.net.statemachine.harness import Harness
@@ -31,7 +32,7 @@ from tests.support.plugins.tiers import nightly
 OLD = enum("NEW PAID SHIPPED", IntEnum)
 INSERTED = enum("NEW CANCELLED PAID SHIPPED", IntEnum)
 APPENDED = enum("NEW PAID SHIPPED CANCELLED", IntEnum)
-REMEDY = "write PAID = 2"
+REMEDY = "has PAID = [23] for the sender, but PAID = [23] for the receiver"
 PEERS = {"a": "a", "b": "b", "c": "c"}
 
 
@@ -153,28 +154,22 @@ def test_subscriber_that_waits_for_the_first_class_is_checked_against_it() -> No
         finish(_read_events(request, Harness(active).member))
 
 
-def echo(kind: Any, parameter: str = "value") -> Any:
-    def by_value(self: Any, value: Any) -> None:
+def echo(kind: Any) -> Any:
+    def send(self: Any, value: Any) -> None:
         pass
 
-    def by_other(self: Any, other: Any) -> None:
-        pass
-
-    function = by_value if parameter == "value" else by_other
-    function.__annotations__[parameter] = kind
-    return release({}, send=tercet.query(function))
+    send.__annotations__["value"] = kind
+    return release({}, send=tercet.query(send))
 
 
-@pytest.mark.parametrize(
-    ("wrapper", "parameter"), diagonal(WRAPPERS, ["value", "other"], others=pytest.mark.nightly)
-)
-def test_only_other_numbers_are_rejected(wrapper: str, parameter: str) -> None:
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_only_other_numbers_are_rejected(wrapper: str) -> None:
     def send(active: Any, state: Any) -> Any:
         typed = WRAPPERS[wrapper](Typed(state, state.NEW))
         harness = Harness(echo(WRAPPERS[wrapper](Typed(active, active.NEW)).kind))
-        return typed_call(harness, echo(typed.kind, parameter).send, typed.value)
+        return typed_call(harness, echo(typed.kind).send, typed.value)
 
-    assert REMEDY in send(OLD, INSERTED).message
+    assert re.search(REMEDY, send(OLD, INSERTED).message)
     assert send(OLD, APPENDED) is None
     assert send(APPENDED, OLD) is None
 
@@ -219,7 +214,7 @@ def test_stored_result_of_an_idempotency_key_is_not_misread() -> None:
     harness = Harness(returning(OLD))
     assert typed_call(harness, returning(OLD).pay, idempotency_key="a") == 2
     assert typed_call(harness, returning(APPENDED).pay, idempotency_key="a") == 2
-    assert REMEDY in typed_call(harness, returning(INSERTED).pay, idempotency_key="a").message
+    assert re.search(REMEDY, typed_call(harness, returning(INSERTED).pay, idempotency_key="a").message)
 
 
 def test_stored_outcome_is_returned_if_it_cannot_be_misread() -> None:
@@ -233,7 +228,7 @@ def test_stored_outcome_is_returned_if_it_cannot_be_misread() -> None:
 
 
 def event_types(machine: Any) -> bytes:
-    return describe_events(definition_of(machine).schema.events)
+    return msgspec.msgpack.encode(describe(definition_of(machine).schema.events))
 
 
 def subscriber_problem(harness: Harness, machine: Any) -> Failure | None:
@@ -281,7 +276,7 @@ def test_rejection_outlasts_a_new_version_without_a_conversion() -> None:
     deploy(harness, shop(APPENDED, version=2))
     assert subscriber_problem(harness, shop(INSERTED))
     assert not subscriber_problem(harness, shop(OLD))
-    assert REMEDY in typed_call(harness, shop(INSERTED).set_state, 1, INSERTED.PAID).message
+    assert "CANCELLED = 2 for" in typed_call(harness, shop(INSERTED).set_state, 1, INSERTED.PAID).message
 
 
 def survey(languages: list[str], attributes: str) -> tuple[Any, Any]:
@@ -310,11 +305,10 @@ def test_large_enums_are_compared(count: int, attributes: str) -> None:
             await db.call(active.send, event)
             assert await anext(db.subscribe(active, *active.events, since=0)) == (1, event)
             assert await anext(db.subscribe(appended, *appended.events, since=0)) == (1, appended_event)
-            with pytest.raises(tercet.Rejected, match="write LANGUAGE_0 = 1"):
+            with pytest.raises(tercet.Rejected, match="LANGUAGE_0 = 1 for the sender"):
                 await anext(db.subscribe(inserted, *inserted.events, since=0))
-            if len(attributes) > 1:  # a call has a fixed limit, which one larger enum exceeds
-                await db.call(appended.send, appended_event)
-                with pytest.raises(tercet.Rejected, match="write LANGUAGE_0 = 1"):
-                    await db.call(inserted.send, inserted_event)
+            await db.call(appended.send, appended_event)
+            with pytest.raises(tercet.Unavailable, match="LANGUAGE_0 = 1 for the receiver"):
+                await db.call(inserted.send, inserted_event)
 
     tercet.SimulatedWorld(1, members=1, machines=[active]).run(test)

@@ -212,7 +212,7 @@ def test_largest_holder_of_any_state_machine_gives_way_in_bounded_steps(
     machines = [idempotency.IdempotencyKeys(rows, name, 8 << 20) for name in "abcdef"]
     for keys, size in zip(machines, [200, 250, 200, 240, 200, 200], strict=True):
         for key in "xy":
-            keys.record(idempotency.KeyedCall("", key, "report", ""), b"1" * size * 1000, 0.0, 1)
+            keys.record(idempotency.KeyedCall("", key, "report", ""), b"1" * size * 1000, 0.0, 1, 0)
     assert [outcome_space.drop_shared_excess(machines, 8 << 20) for _ in range(3)] == [True, True, False]
     sizes = [sum(keys.outcome_bytes_by_user().values()) // 1000 for keys in machines]
     assert sizes == [400, 250, 400, 240, 400, 400]

@@ -19,9 +19,10 @@ from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.http.health import HealthChecks, health_body
 from tercet.net.statemachine.admin.lifecycle import Lifecycle
 from tercet.net.statemachine.classes.definition import definition_of
+from tercet.net.statemachine.declare import transaction_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evolution.schema import Schema
-from tercet.net.statemachine.rows.layout import PendingRows
+from tercet.net.statemachine.rows.layout import PendingRows, Timer
 from tercet.net.statemachine.values.shape import Shape
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
@@ -141,10 +142,16 @@ def test_remedy_for_events_and_timers_names_a_new_version_only_if_the_class_has_
 # ---- timers
 
 
-def with_timer(parameters: str) -> type[Any]:
+def with_timer(parameters: str, **formerly: str) -> type[Any]:
     variables: dict[str, Any] = {}
     exec(f"def move(self, {parameters}) -> None: ...", variables)
-    return release({}, move=tercet.command(variables["move"]))
+    return release({}, move=tercet.command(formerly=formerly)(variables["move"]))
+
+
+def set_timer_by_position(machine: Any, *arguments: str) -> None:
+    """Set a timer as a job table does, and as version 0.2 did."""
+    call = transaction_of(machine)
+    call.timers["t"] = Timer("t", call.scope.time.elapsed + 5, "move", json.dumps(arguments))
 
 
 ORIGINAL = "source: str, target: str"
@@ -153,7 +160,7 @@ ORIGINAL = "source: str, target: str"
 @pytest.mark.parametrize(("parameters", "by_position", "by_name"), [
     ("target: str, source: str", "source has moved from position 1 to 2", ""),
     ("source: str, note: str = '', target: str = ''", "target has moved from position 2 to 3", ""),
-    ("origin: str, target: str", "", "source is stored, but the class does not have it"),
+    ("origin: str, target: str", "formerly=", "formerly="),
     ("source: str, target: int", "target is stored as str", "target is stored as str"),
     ("source: str", "target is stored, but", "target is stored, but"),
     (f"{ORIGINAL}, note: str", "note is required", "note is required"),
@@ -163,8 +170,8 @@ def test_command_must_accept_its_pending_timers(parameters: str, by_position: st
     harness = Harness(with_timer(ORIGINAL))
     changed = with_timer(parameters)
     for problem, set_timer in (
-        (by_position, lambda self: self.set_timer("t", 5, self.move, "a", "b")),
-        (by_name, lambda self: self.set_timer("t", 5, self.move, source="a", target="b")),
+        (by_position, lambda self: set_timer_by_position(self, "a", "b")),
+        (by_name, lambda self: self.set_timer("t", 5, self.move, "a", "b")),
     ):
         run(harness, set_timer)  # the second replaces the first
         reason = harness.why_unreadable(changed)
@@ -177,10 +184,18 @@ def test_command_must_accept_its_pending_timers(parameters: str, by_position: st
 @pytest.mark.parametrize("between", [with_timer(ORIGINAL), release({})])
 def test_parameters_of_a_timer_are_remembered_during_a_rollback(between: type[Any]) -> None:
     harness = Harness(with_timer(f"{ORIGINAL}, note: str = ''"))
-    run(harness, lambda self: self.set_timer("t", 5, self.move, "a", "b", "c"))
+    run(harness, lambda self: set_timer_by_position(self, "a", "b", "c"))
     deploy(harness, between)
     assert "note has moved" in harness.why_unreadable(with_timer(f"{ORIGINAL}, n: int = 0, note: str = ''"))
     deploy(harness, with_timer(f"{ORIGINAL}, note: str = ''"))
+
+
+def test_new_parameter_cannot_take_the_position_of_one_that_a_timer_may_pass() -> None:
+    harness = Harness(with_timer(f"{ORIGINAL}, note: str = ''"))
+    run(harness, lambda self: set_timer_by_position(self, "a", "b", "c"))
+    deploy(harness, with_timer(ORIGINAL))
+    assert "label in its place" in harness.why_unreadable(with_timer(f"{ORIGINAL}, label: str = ''"))
+    deploy(harness, with_timer("origin: str, target: str", origin="source"))
 
 
 def test_command_of_a_timer_cannot_be_omitted_by_a_release_that_converts() -> None:
@@ -230,19 +245,19 @@ def test_import_and_renaming_check_events_timers_and_moved_tables() -> None:
             __annotations__={"data": data or tercet.Table[int, str]},
         )
 
-    def swapped(self: Any, target: int, source: int) -> None: ...
+    def renamed(self: Any, origin: int, target: int) -> None: ...
 
-    swapped.__name__ = "move"
+    renamed.__name__ = "move"
 
     problems = {
         "narrow": "'cash' is stored",
-        "swapped": "source has moved",
+        "renamed": "source is stored",
         "small": "keep it a tercet.Table",
     }
     machines = [
         machine("shop"),
         machine("narrow", event=Paid),
-        machine("swapped", move=swapped),
+        machine("renamed", move=renamed),
         machine("small", data=dict[int, str]),
     ]
 

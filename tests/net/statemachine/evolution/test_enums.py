@@ -50,9 +50,12 @@ def test_inserted_member_is_rejected_also_with_an_unrelated_upgrade(place: str) 
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_members_can_be_appended_or_renamed(place: str) -> None:
+def test_members_can_be_appended_or_renamed_with_an_alias(place: str) -> None:
     assert not deploy_edit(place, OLD, paid("NEW PAID CANCELLED"))
-    assert not deploy_edit(place, OLD, paid("NEW SETTLED", name="SETTLED"))
+    assert "keep the alias PAID = 2" in deploy_edit(place, OLD, paid("NEW SETTLED", name="SETTLED"))
+    aliased = paid({"NEW": 1, "SETTLED": 2, "PAID": 2})
+    assert not deploy_edit(place, OLD, aliased)
+    assert not deploy_edit(place, aliased, paid("NEW SETTLED", name="SETTLED"))
     assert not deploy_edit(place, paid("NEW PAID", StrEnum), paid("NEW CANCELLED PAID", StrEnum))
 
 
@@ -64,7 +67,7 @@ def test_nested_enum_is_compared(wrapper: str) -> None:
 
 @pytest.mark.parametrize(("old", "new", "text"), [
     (OLD, enum("PAID NEW"), "write NEW = 1"),
-    (OLD, enum("NEW CANCELLED SETTLED"), "separate releases"),
+    (OLD, enum("NEW CANCELLED SETTLED"), "unused value"),
     (paid({"DONE": 2, "PAID": 2}), enum({"DONE": 2, "PAID": 3}), REMEDY),
     (paid("NEW PAID", Flag), enum("NEW PAID"), "combinations"),
     (paid("NEW PAID", IntFlag), enum("NEW PAID", Flag), "combinations"),
@@ -175,11 +178,11 @@ def test_schema_of_an_earlier_build_loads_and_gains_the_names(place: str) -> Non
 
 
 def test_enum_in_a_renamed_parameter_is_compared() -> None:
-    def shop(typed: Typed, function: Any, parameter: str) -> Any:
+    def shop(typed: Typed, function: Any, parameter: str, **formerly: str) -> Any:
         function.__name__ = "mark"
         function.__annotations__ = {parameter: typed.kind}
-        return release({}, mark=tercet.command(function))
+        return release({}, mark=tercet.command(formerly=formerly)(function))
 
     harness = Harness(shop(OLD, lambda self, state: None, "state"))
-    assert REMEDY in harness.deploy(shop(INSERTED, lambda self, status: None, "status"))
-    deploy(harness, shop(OLD, lambda self, status: None, "status"))
+    assert REMEDY in harness.deploy(shop(INSERTED, lambda self, status: None, "status", status="state"))
+    deploy(harness, shop(OLD, lambda self, status: None, "status", status="state"))

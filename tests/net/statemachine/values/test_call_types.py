@@ -1,4 +1,4 @@
-"""The description of a method's types: what it keeps, what its digest covers, and the limits of its forms."""
+"""The description of a method's types: what it keeps, what its digest covers, and its limits."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from msgspec.structs import replace
 import tercet
 from tercet.net.statemachine.calls.attributes import BY_NAME, OtherCaller
 from tercet.net.statemachine.calls.caller_types import compare_caller, subscriber_failure
-from tercet.net.statemachine.calls.compact_types import PREFIX, compact_if_large, read_either_form
 from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.values.call_types import (
-    ANY,
     DESCRIPTION_BYTES_MAX,
     CallTypes,
     Description,
     check_traversable,
-    describe_events,
+    read_description,
     reduced,
+    shape_with_defaults,
 )
+from tercet.net.statemachine.values.names import ANY
 from tercet.net.statemachine.values.shape import UNION, Shape, shape_of
 
 from tests.support.net.statemachine.edits import enum
-from tests.support.net.statemachine.releases import release
+from tests.support.net.statemachine.releases import conversion, release
 
 STATE = enum("NEW PAID", IntEnum)
 SWAPPED = enum("PAID NEW", IntEnum)
@@ -43,29 +43,17 @@ def with_default(default: int) -> Any:
     return record(("number", int, field(default_factory=lambda: default)))
 
 
-def digest(parameter: Any, result: Any = None) -> int:
-    return CallTypes({"value": parameter}, result).digest
+def digest(parameter: Any, result: Any = None, name: str = "value") -> int:
+    return CallTypes({name: shape_with_defaults(parameter)}, shape_of(result)).digest
 
 
-@pytest.mark.parametrize(
-    ("parameter", "result", "has_digest", "has_records"),
-    [
-        (dict[str, set[int]], record(("number", int)), False, False),
-        (list[record()], None, True, True),
-        (list[STATE], None, True, False),
-        (int, record(("state", STATE)), True, False),
-    ],
-)
-def test_only_a_record_in_a_parameter_or_an_enum_needs_a_check(
-    parameter: Any, result: Any, has_digest: bool, has_records: bool
-) -> None:
+@pytest.mark.parametrize(("parameter", "has_records"), [(dict[str, STATE], False), (list[record()], True)])
+def test_call_by_name_is_checked_only_for_a_record(parameter: Any, has_records: bool) -> None:
     def send(self: Any, value: Any) -> Any:
         pass
 
-    send.__annotations__.update({"value": parameter, "return": result})
+    send.__annotations__["value"] = parameter
     function = definition_of(release({}, send=tercet.query(send))).methods["send"]
-    assert (function.types.digest != 0, function.types.has_records) == (has_digest, has_records)
-    assert function.types.digest < 1 << 64
     assert compare_caller(function, Calls("shop", "send", [])) is (BY_NAME if has_records else None)
 
 
@@ -73,25 +61,32 @@ def test_only_a_record_in_a_parameter_or_an_enum_needs_a_check(
     ("first", "second", "is_equal"),
     [
         ([with_default(1)], [with_default(2)], True),
-        ([with_default(1)], [record(("number", str))], True),
         ([Annotated[list[STATE], msgspec.Meta(max_length=1)]], [list[STATE]], True),
-        ([int, record(("state", STATE), ("number", int))], [int, record(("state", STATE, STATE.NEW))], True),
+        ([record(("a", int), ("b", str))], [record(("b", str), ("a", int))], True),
+        ([record(("number", int))], [record(("number", str))], False),
         ([record(("number", int))], [record(("count", int))], False),
         ([STATE], [SWAPPED], False),
-        ([int, STATE], [int, SWAPPED], False),
+        ([int, str], [int, bytes], False),
+        ([int, None, "euros"], [int, None, "cents"], False),
     ],
 )
-def test_digest_covers_only_what_decoding_would_not_report(first: Any, second: Any, is_equal: bool) -> None:
+def test_digest_covers_every_name_and_type(first: Any, second: Any, is_equal: bool) -> None:
     assert (digest(*first) == digest(*second)) == is_equal
 
 
-def test_description_omits_what_has_no_record_enum_or_set() -> None:
-    types = CallTypes({"plain": dict[str, list[int]], "mixed": tuple[int, STATE]}, list[int])
-    assert (types.description.values["plain"], types.description.result) == (ANY, ANY)
-    assert list(types.description.values["mixed"].parts) == ["1"]
-    events = {"Plain": shape_of(record(("number", int))), "Changed": shape_of(record(("state", STATE)))}
-    assert list(read_either_form(describe_events(events)).values) == ["Changed"]
-    assert describe_events({"Plain": events["Plain"]}) == b""
+def test_digest_that_idempotency_keys_store_does_not_change() -> None:
+    assert digest(with_default(1), list[STATE]) == 0x30C4C1BD55F7D47
+
+
+def test_schema_gives_a_command_the_digest_that_its_keys_store() -> None:
+    def pay(self: Any, order: Any, cents: int = 1) -> Any: ...
+
+    order = with_default(1)
+    pay.__annotations__.update({"order": order, "return": order | None})
+    method = tercet.command(formerly={"cents": "amount"})(pay)
+    definition = definition_of(release({}, 2, pay=method, convert=conversion(order, 2, dict)))
+    [description] = definition.schema.descriptions_of("pay")
+    assert description.digest() == definition.methods["pay"].types.digest
 
 
 class Tree(msgspec.Struct):
@@ -111,23 +106,11 @@ def padded(size: int, **values: Shape) -> bytes:
     return encode(2 * size - len(encode(size)))
 
 
-def test_only_a_description_above_the_limit_is_compacted_and_it_keeps_each_enum() -> None:
-    values = {"first": shape_of(STATE), "second": shape_of(list[SWAPPED]), "third": shape_of(STATE)}
-    largest = padded(DESCRIPTION_BYTES_MAX, **values)
-    assert compact_if_large(largest) == largest
-    large = padded(DESCRIPTION_BYTES_MAX + 1, **values)
-    compact = compact_if_large(large)
-    assert compact.startswith(PREFIX) and compact.count(b"PAID") == 2
-    assert len(msgspec.msgpack.decode(compact.removeprefix(PREFIX))[0]) == 2  # the listed enums
-    assert read_either_form(compact) == read_either_form(large)
-
-
 @pytest.mark.parametrize("excess", [0, 1])
-def test_description_may_have_the_limit_and_that_of_a_subscriber_also_the_size_of_the_schema(
-    excess: int,
-) -> None:
+def test_description_may_exceed_that_of_the_active_class_by_the_limit(excess: int) -> None:
     definition = definition_of(release({}))
-    calls = Calls("shop", "run", [], version=1, types_digest=1, types=padded(DESCRIPTION_BYTES_MAX + excess))
+    size = DESCRIPTION_BYTES_MAX + len(definition.methods["run"].types.encoded) + excess
+    calls = Calls("shop", "run", [], version=1, types_digest=1, types=padded(size))
     assert isinstance(compare_caller(definition.methods["run"], calls), Failure if excess else OtherCaller)
     schema_row = msgspec.msgpack.encode(definition.schema)
     types = padded(DESCRIPTION_BYTES_MAX + len(schema_row) + excess)
@@ -153,12 +136,12 @@ REFERENCE = Shape("recursive", levels=2)
         (nested(2, "record", REFERENCE), nested(1, "record", REFERENCE)),
         (nested(1, "record", replace(REFERENCE, levels=1)), nested(1, "list", replace(REFERENCE, levels=1))),
         (ANY, replace(REFERENCE, levels=-1)),
-        (union(8), union(9)),
-        (union(9, has_tags=True), Shape(UNION, {"0": union(0)})),
-        (replace(union(9), kind="tuple"), nested(1, "list", union(9))),
+        (union(9), union(10)),
+        (union(10, has_tags=True), Shape(UNION, {"0": union(0)})),
+        (replace(union(10), kind="tuple"), nested(1, "list", union(10))),
     ],
 )
 def test_shape_is_traversable_up_to_each_limit_also_as_a_result(valid: Shape, invalid: Shape) -> None:
     check_traversable(valid)
     with pytest.raises(ValueError, match=r"levels|refers to|told apart"):
-        read_either_form(msgspec.msgpack.encode(Description({}, invalid)))
+        read_description(msgspec.msgpack.encode(Description({}, invalid)))

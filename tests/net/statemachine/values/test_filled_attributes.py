@@ -9,6 +9,7 @@ import pytest
 
 from tercet.net.statemachine.values.call_types import reduced, shape_with_defaults
 from tercet.net.statemachine.values.filled_attributes import Filled, Lacked, lacked_attributes
+from tercet.net.statemachine.values.names import places
 
 
 def struct(names: str, **options: Any) -> Any:
@@ -19,14 +20,14 @@ def struct(names: str, **options: Any) -> Any:
 def lacked(*pairs: tuple[Any, Any]) -> Lacked:
     """Compare pairs of an active type and a caller's type."""
     shapes = [[reduced(shape_with_defaults(kind)) for kind in pair] for pair in pairs]
-    return lacked_attributes((active, caller) for active, caller in shapes)
+    return lacked_attributes(place for active, caller in shapes for place in places(active, caller))
 
 
 @pytest.mark.parametrize(
     ("pairs", "missing", "known"),
     [
         ([(struct("ab"), struct("b"))], "a", "b"),
-        ([(struct("ab", array_like=True), struct("b", array_like=True))], "b", "a"),
+        ([(struct("ab", array_like=True), struct("a", array_like=True))], "b", "a"),
         ([(struct("ab", rename="upper"), struct("A"))], "b", "a"),
         ([(struct("ab"), dict[str, int]), (struct("cd"), struct("c"))], "d", "c"),
         ([(dict[str, struct("a")], struct("b"))], "", ""),

@@ -465,30 +465,30 @@ def test_model_in_a_timer_is_stored_with_its_unset_fields() -> None:
 def test_result_that_the_caller_cannot_decode_says_whether_the_call_had_an_effect() -> None:
     class Old(tercet.StateMachine, name="till"):
         @tercet.command
-        def add(self, cents: int) -> Euros:
+        def add(self, cents: int) -> int:
             raise NotImplementedError
 
         @tercet.query
-        def last(self) -> Euros:
+        def last(self) -> int:
             raise NotImplementedError
 
     class New(tercet.StateMachine, name="till"):
         total: int = 0
 
         @tercet.command
-        def add(self, cents: int) -> Cents:
+        def add(self, cents: int) -> int | Cents:
             self.total += cents
             return Cents(cents=self.total)
 
         @tercet.query
-        def last(self) -> Cents:
+        def last(self) -> int | Cents:
             return Cents(cents=self.total)
 
     async def test(_: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db:
-            with pytest.raises(tercet.OutcomeUnknown, match=r"till.add was applied, but .*field `price`"):
+            with pytest.raises(tercet.OutcomeUnknown, match=r"till.add was applied, but .*Expected `int`"):
                 await db.call(Old.add, 5)
-            with pytest.raises(tercet.Rejected, match=r"till.last .*field `price`.*another release"):
+            with pytest.raises(tercet.Rejected, match=r"till.last .*Expected `int`.*another release"):
                 await db.call(Old.last)
             assert await db.call(New.last) == Cents(cents=5)
 

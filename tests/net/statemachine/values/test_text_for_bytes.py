@@ -9,12 +9,13 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import encode_arguments
+from tercet.net.statemachine.values.arguments import encode_arguments, json_decoder_for
+from tercet.net.statemachine.values.codec import to_json
 
 from tests.support.net.statemachine.edits import VALUE_PLACES, Store, Typed
 from tests.support.net.statemachine.harness import Harness
 
-TEXTS = ["password", "hello", ""]  # only "hello" is not base64
+TEXTS = ["password", ""]  # they are valid base64
 
 
 @dataclass
@@ -102,6 +103,8 @@ def test_argument_takes_bytes_but_no_text(kind: Any, wrap: Callable[[Any], Any],
             encode_arguments(take, ["text", wrap(text)], {}, for_timer=for_timer)
         with pytest.raises(TypeError, match=message):
             encode_arguments(take, ["text"], {"value": wrap(text)}, for_timer=for_timer)
+    with pytest.raises(msgspec.ValidationError):  # the member rejects a text that is not base64
+        json_decoder_for(take, "value")(to_json(wrap("hello")))
 
 
 @pytest.mark.parametrize("kind", [bytearray, memoryview])

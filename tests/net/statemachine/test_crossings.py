@@ -1,0 +1,219 @@
+"""A value that crosses between two releases arrives equal or is refused, whichever way it takes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import make_dataclass
+from enum import Enum
+from itertools import chain
+from types import GenericAlias
+from typing import Any, NamedTuple
+
+import pytest
+import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+import tercet
+from tercet.net.statemachine.rows.table import ItemCodec
+
+from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum
+from tests.support.net.statemachine.releases import Table, release
+from tests.support.net.statemachine.type_pairs import FAMILIES, arrives_equal
+from tests.support.paths import ROOT
+from tests.support.plugins.tiers import costly, nightly
+
+
+class Release:
+    """A class that has one type in every place from which a value can reach another program."""
+
+    def __init__(self, typed: Typed) -> None:
+        kind, value = typed
+        self.value = value
+        self.received: list[Any] = []
+        self.event = make_dataclass("Changed", [("value", kind)])
+        self.error: Any = type("Declined", (tercet.Rejected,), {"__annotations__": {"value": kind}})
+        fields = {"rows": Table[int, kind], "jobs": GenericAlias(tercet.JobTable, (int, kind))}
+        with suppress(TypeError):
+            ItemCodec(kind, int, name="keys", group="keys")
+            fields["keys"] = Table[kind, int]
+        self.has_keys = "keys" in fields
+
+        def fill(machine: Any) -> None:
+            machine.rows[1] = value
+            machine.jobs.add(1, value)
+            machine.emit(self.event(value))
+            if self.has_keys:
+                machine.keys[value] = 1
+
+        def take(machine: Any, argument: Any) -> None:
+            self.received.append(argument)
+
+        def give(machine: Any) -> Any:
+            return value
+
+        def decline(machine: Any) -> None:
+            error = self.error("declined")
+            error.value = value
+            raise error
+
+        take.__annotations__["argument"] = give.__annotations__["return"] = kind
+        commands = {function.__name__: tercet.command(function) for function in (fill, take, give, decline)}
+        self.machine = release(fields, events=(self.event,), **commands)
+
+
+async def send_argument(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    await db.call(own.machine.take, own.value)
+    return active.received[-1:]
+
+
+async def get_result(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    return [await db.call(own.machine.give)]
+
+
+async def repeat_key(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    await db.call(active.machine.give, idempotency_key="key")
+    return [await db.call(own.machine.give, idempotency_key="key")]
+
+
+async def subscribe(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    _number, event = await anext(db.subscribe(own.machine, own.event, since=0))
+    return [event.value]
+
+
+async def catch_error(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    try:
+        await db.call(own.machine.decline)
+    except own.error as error:
+        return [error.value]
+    pytest.fail("the command has not raised")
+
+
+async def work(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    values = []
+
+    async def task(key: int, value: Any, held: Any) -> None:
+        values.append(value)
+
+    async with db.work(own.machine.jobs, task, slots=1):
+        await trio.sleep(1)
+    return values
+
+
+async def mirror(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    with trio.move_on_after(1):
+        async with db.mirror(own.machine.rows) as rows:
+            return [(await rows.latest())[1]]
+    return []
+
+
+async def spread(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    keys = []
+    has_started = trio.Event()
+
+    async def task(key: Any, held: Any) -> None:
+        keys.append(key)
+        has_started.set()
+        await trio.sleep_forever()
+
+    if active.has_keys and own.has_keys:
+        async with db.spread("tasks", own.machine.keys, task):
+            with trio.move_on_after(5):
+                await has_started.wait()
+    return keys
+
+
+class Crossing(NamedTuple):
+    """``cross`` returns what has arrived, or raises. ``modules`` in ``net`` compare or decode it."""
+
+    cross: Callable[[tercet.Client, Release, Release], Awaitable[list[Any]]]
+    modules: str
+    may_ignore: bool = True  # whether the receiver may lack an attribute
+
+
+CROSSINGS = {
+    "argument": Crossing(send_argument, "statemachine/calls/caller_types", may_ignore=False),
+    "result": Crossing(get_result, "statemachine/calls/caller_types client/state_machines"),
+    "stored result": Crossing(repeat_key, "statemachine/calls/repeats client/state_machines"),
+    "event": Crossing(subscribe, "statemachine/calls/caller_types client/state_machines"),
+    "error": Crossing(catch_error, "statemachine/values/error_attributes"),
+    "job": Crossing(work, "statemachine/jobs/transfer client/recipes/work/worker", may_ignore=False),
+    "mirrored row": Crossing(mirror, "statemachine/evolution/readers client/mirror/state"),
+    "key of spread": Crossing(spread, "statemachine/evolution/readers client/recipes/spread/table_view"),
+}
+
+
+def test_table_has_every_module_that_compares_types_or_decodes_a_users_type_in_a_client() -> None:
+    compares = re.compile(r"names import .*\bmisreading\b")
+    decodes = re.compile(r"\b(create_decoder|json_decoder_for|reader_codec|key_problem|codec\.decode)\(")
+    found = set()
+    for path in (ROOT / "net").rglob("*.py"):
+        name = path.relative_to(ROOT / "net").with_suffix("").as_posix()
+        source = path.read_text(encoding="utf-8")
+        if compares.search(source) or (name.startswith("client/") and decodes.search(source)):
+            found.add(name)
+    assert found == {module for crossing in CROSSINGS.values() for module in crossing.modules.split()}
+
+
+def cross_all(active_type: Typed, own_type: Typed) -> set[str]:
+    """Check each crossing, and return those over which the value has arrived."""
+    active = Release(active_type)
+    own = Release(own_type)  # a caller finds the class of an error that was defined last
+    arrived = set()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await db.call(active.machine.fill)
+            for name, crossing in CROSSINGS.items():
+                try:
+                    values = await crossing.cross(db, active, own)
+                except tercet.StateMachineError:
+                    raise
+                except tercet.TercetError:
+                    continue
+                sent = own.value if name == "argument" else active.value
+                for value in values:
+                    assert arrives_equal(sent, value, may_ignore=crossing.may_ignore), (name, sent, value)
+                    arrived.add(name)
+
+    tercet.SimulatedWorld(1, members=1, machines=[active.machine]).run(test)
+    return arrived
+
+
+def member(names: str, name: str) -> Typed:
+    kind = enum(names, Enum)
+    return Typed(kind, kind[name])
+
+
+@pytest.mark.costly
+def test_older_program_ignores_an_appended_attribute_of_a_named_tuple_except_in_a_job() -> None:
+    longer: Any = NamedTuple("Route", [("sender", str), ("hops", int)])
+    shorter: Any = NamedTuple("Route", [("sender", str)])
+    arrived = cross_all(Typed(longer, longer("ann", 2)), Typed(shorter, shorter("ann")))
+    assert arrived == {"result", "stored result", "event", "error", "mirrored row"}
+
+
+def test_added_enum_member_stops_no_crossing_and_a_renumbered_one_stops_each() -> None:
+    assert cross_all(member("A B C", "B"), member("A B", "B")) == set(CROSSINGS)
+    assert cross_all(member("A B C", "B"), member("C A B", "B")) == set()
+
+
+@st.composite
+def type_pairs(draw: st.DrawFn) -> tuple[Typed, Typed]:
+    """Draw two types, which are mostly of one family, at the same place in another type."""
+    family = draw(st.sampled_from([*FAMILIES, list(chain(*FAMILIES))]))
+    wrap = WRAPPERS[draw(st.sampled_from(["nothing", "nothing", "list", "tuple", "dict", "dataclass"]))]
+    return wrap(draw(st.sampled_from(family))), wrap(draw(st.sampled_from(family)))
+
+
+@pytest.mark.parametrize("examples", [costly(12), nightly(1000)])
+def test_value_arrives_equal_or_is_refused(examples: int) -> None:
+    @settings(max_examples=examples, deadline=None)
+    @given(type_pairs())
+    @example((Typed(str, "abcd"), Typed(bytes, b"abc")))
+    def check(pair: tuple[Typed, Typed]) -> None:
+        cross_all(*pair)
+
+    check()
