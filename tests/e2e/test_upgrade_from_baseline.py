@@ -237,9 +237,9 @@ def wait_for_both_builds(what: str, read_counts: Callable[[], dict[str, int]]) -
 
 
 async def repeat_first_calls(endpoint: str) -> list[Posted]:
-    """Repeat the first two calls of the node "old", which have their arguments by position and by name."""
+    """Repeat the first two calls of the node "old", each with its arguments in the other form."""
     async with tercet.connect(endpoint, timeout=TIMEOUT) as db:
-        return [await running_calls.post(db, "old", index) for index in range(2)]
+        return [await running_calls.post(db, "old", index, is_by_name=index == 0) for index in range(2)]
 
 
 def test_standalone_members_keep_the_calls_jobs_timers_and_keys_of_both_builds(

@@ -5,5 +5,5 @@ retried command only once, and ``subscriptions`` stores the positions of the con
 ``versions`` and ``caller_types`` reject a caller whose class would misread a value, and ``attributes`` a call
 that would lose one. ``repeats`` compares a repeated call with the first one of its key. ``call_log`` and
 ``crash_guard`` record what ran, and give up a call that keeps stopping the member. ``inner_commands``
-rolls back a command that another one has called, with the savepoints of ``undo_log``.
+rolls back a command that another one has called, with the savepoints of ``rows.undo_log``.
 """

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from ..declare import transaction_of
-from .undo_log import UndoLog
+from ..rows.undo_log import UndoLog
 
 #: A run is abandoned after this many failures without a savepoint. Their changes may keep a loop from ending.
 FAILURES_MAX: Final = 10_000

@@ -73,13 +73,13 @@ class Ledger(tercet.StateMachine):
         return self.fired
 
 
-async def post(db: tercet.Client, node: str, index: int) -> Posted:
-    """Make the call ``index`` of a node, or repeat it. Odd calls pass their arguments by name."""
+async def post(db: tercet.Client, node: str, index: int, *, is_by_name: bool) -> Posted:
+    """Make the call ``index`` of a node, or repeat it."""
     amount = Amount(index, Currency.USD)
     key = f"{node} {index}"
     while True:
         with suppress(tercet.Unavailable, tercet.OutcomeUnknown):
-            if index % 2:
+            if is_by_name:
                 return await db.call(Ledger.post, node=node, amount=amount, idempotency_key=key)
             return await db.call(Ledger.post, node, amount, idempotency_key=key)
         await trio.sleep(_PAUSE_SECONDS)
@@ -90,7 +90,7 @@ async def call_and_subscribe(node: str, *endpoints: str) -> None:
         events = db.subscribe(Ledger, Posted, since=0)
         seen = 0
         for index in count():
-            result = await post(db, node, index)
+            result = await post(db, node, index, is_by_name=index % 2 == 1)
             assert (result.node, result.amount) == (node, Amount(index, Currency.USD)), result
             assert result.number > seen, result
             while seen < result.number:

@@ -19,7 +19,7 @@ import cbor2
 import tercet
 from tercet.core.data_format import DATA_FORMAT
 
-from . import shop, stored_controls, stored_gaps, stored_nodes, stored_raise
+from . import shop, stored_controls, stored_gaps, stored_names, stored_nodes, stored_raise
 from .builds import install_build
 from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
 from .samples import Samples, data_format_of, use_peers
@@ -106,6 +106,7 @@ def save(commit: str, python: Path, directory: Path) -> None:
     if _save_shop(samples, directory / "shop"):
         stored_controls.save(samples, directory / "controls")
         stored_gaps.save(samples, directory / "gaps")
+        stored_names.save(samples, directory / "names")
         stored_nodes.save(samples, directory / "nodes")
         stored_raise.save(samples, directory / "raised")
         _save_history(samples)

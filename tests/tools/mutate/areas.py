@@ -96,7 +96,8 @@ AREAS: Final = {
     ),
     "evolution": Area(
         "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"
-        " net/statemachine/values/names.py net/statemachine/calls/repeats.py net/statemachine/values/call_types.py"
+        " net/statemachine/values/names.py net/statemachine/calls/repeats.py"
+        " net/statemachine/values/call_types.py net/statemachine/values/round_trip.py"
         " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
         " net/server/machines/rollout.py net/statemachine/evolution net/statemachine/calls/idempotency.py"
         " net/statemachine/calls/transaction.py net/statemachine/evaluator/call_runner.py",

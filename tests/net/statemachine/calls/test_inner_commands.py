@@ -18,8 +18,8 @@ import pytest
 
 import tercet
 from tercet.net.statemachine.calls import inner_commands
-from tercet.net.statemachine.calls.undo_log import UndoLog
 from tercet.net.statemachine.declare import transaction_of
+from tercet.net.statemachine.rows.undo_log import UndoLog
 
 from tests.support.net.statemachine.harness import Harness
 

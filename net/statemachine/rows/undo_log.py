@@ -15,9 +15,9 @@ from operator import is_
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from ..rows.table import Table
 from ..values.parts import FROZEN_DICT
 from ..values.records import record_of
+from .table import Table
 
 _MISSING: Final[Any] = object()
 #: The most frequent types that have nothing to restore.
