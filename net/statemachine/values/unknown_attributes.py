@@ -129,9 +129,9 @@ def absent_attributes(data: Any, receiver: Typed) -> Iterator[tuple[Shape, str]]
         for key, part in receiver.shape.parts.items():
             if key not in present and part.default is not None:
                 yield receiver.shape, key
-    for key, item in items.items():
+    for place, item in items.items():
         if isinstance(item, dict | list):
-            yield from absent_attributes(item, receiver.part(key) or Typed(ANY))
+            yield from absent_attributes(item, receiver.part(place) or Typed(ANY))
 
 
 def _is_equal(typed: Typed, value: Any, default: Any, read_default: Callable[[bytes], Any]) -> bool:
