@@ -22,18 +22,21 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import count, islice, product
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 import trio
 
 from tercet.core.errors import Rejected
+from tercet.core.rpc_errors import RpcError
 from tercet.core.suggest import unknown_name_message
+from tercet.net.client.method_rejections import is_raised_by_method
 from tercet.net.statemachine.base import StateMachine, has_used_time
 from tercet.net.statemachine.declare import Method
+from tercet.net.statemachine.errors import StateMachineError
 from tercet.sim.common.violation import NothingToCheck, PropertyViolation
 from tercet.sim.recording.timeline import CallEvent
-from tercet.sim.testbed.client_calls import format_call, format_value, report_call
+from tercet.sim.testbed.client_calls import describe_error, format_call, format_value, report_call
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.choices import choose, explore
@@ -75,12 +78,48 @@ _DEPENDENCE_ATTEMPTS_MAX = 20_000
 _NO_DEPENDENT_CALL = "no successful call depends on a change of the model's state"
 #: The number of arguments of each operation of a register.
 _REGISTER_ARGUMENT_COUNTS = {"read": 0, "write": 1, "cas": 2}
+#: These exceptions indicate a bug in the model rather than a call that it forbids.
+MODEL_BUGS = (NameError, AttributeError, TypeError, ImportError, NotImplementedError)
 
 
 def require_decided(verdict: Verdict) -> None:
     """Raise ``RuntimeError`` if the verdict is unknown, so that an unchecked history never passes."""
     if verdict.verdict == "unknown":
         raise RuntimeError(f"the history could not be checked: {verdict.reason}; use fewer concurrent calls")
+
+
+class _Rejection(NamedTuple):
+    """What a state machine's method has raised on purpose."""
+
+    classes: frozenset[str]  # the names of its class and the bases; empty for a plain ``Rejected``
+    text: str
+
+    @classmethod
+    def of(cls, error: Rejected) -> _Rejection:
+        if isinstance(error, RpcError):  # a plain ``Rejected`` arrives as its message
+            return cls(frozenset(), f"Rejected: {error}")
+        return cls(frozenset(kind.__name__ for kind in type(error).__mro__), describe_error(error))
+
+    def is_reproduced_by(self, error: Exception) -> bool:
+        """Return whether a model's exception stands for this rejection. Messages are not compared."""
+        if isinstance(error, Rejected):
+            return not self.classes or type(error).__name__ in self.classes
+        return not isinstance(error, MODEL_BUGS)
+
+
+def _bug_behind(error: BaseException) -> str:
+    """Return the text of a ``StateMachineError`` that an error is, contains or is caused by, or else ""."""
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()  # causes may form a cycle
+    while pending:
+        current = pending.pop()
+        if isinstance(current, StateMachineError):
+            return describe_error(current)
+        if current is not None and id(current) not in seen:
+            seen.add(id(current))
+            pending.append(current.__cause__)
+            pending += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+    return ""
 
 
 @dataclass
@@ -98,6 +137,13 @@ class _Call:
     event: CallEvent | None = None  # in the timeline; None outside a simulated test
     is_from_file: bool = False  # a file cannot tell a tuple from a list
     repeats_argument: bool = False  # ``result`` may merely confirm the call
+    rejection: _Rejection | None = None  # of a state machine's method; the outcome is then "fail"
+    bug: str = ""  # the text of its ``StateMachineError``
+
+    @property
+    def checked_outcome(self) -> Outcome:
+        """The outcome for a checker. A method's rejection is a result, which needs a place in the order."""
+        return self.outcome if self.rejection is None else "ok"
 
     def __str__(self) -> str:
         """Return the call's start and end, its host, its arguments and its result."""
@@ -115,6 +161,10 @@ class _Call:
     def _format_result(self) -> str:
         if self.outcome == "ok":
             return format_value(self.result)
+        if self.bug:
+            return self.bug
+        if self.rejection is not None:
+            return self.rejection.text
         if self.outcome == "fail":
             return "rejected"
         return "unknown"
@@ -144,8 +194,9 @@ class History:
         """Run ``await function(*args, **kwargs)``, record it, and return its result or raise its error.
 
         The operation has the function's name; ``record(db.call, Counter.add, 1)`` records ``add(1)``. A call
-        that raises ``Rejected`` had no effect. After any other error, a cancellation or a crash, it may take
-        effect at any later time, or never.
+        that raises ``Rejected`` had no effect. If a state machine's method has raised that, it is also the
+        call's result. After any other error, a cancellation or a crash, the call may take effect at any later
+        time, or never.
         """
         if trio.lowlevel.in_trio_run():  # a call that never starts must not count as one of unknown outcome
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -182,9 +233,12 @@ class History:
             # "info" (unknown), with no return.
             try:
                 yield record_result
-            except Rejected:
-                call.outcome = "fail"
-                call.returned = next(self._positions)
+            except Exception as error:
+                call.bug = _bug_behind(error)
+                if isinstance(error, Rejected):
+                    call.outcome = "fail"
+                    call.returned = next(self._positions)
+                    call.rejection = _Rejection.of(error) if is_raised_by_method(error) else None
                 raise
 
     def _record_invocation(
@@ -215,8 +269,10 @@ class History:
     def check(self, model: str | Callable[[], object]) -> None:
         """Check that some sequential order of the calls, consistent with real time, explains all results.
 
-        A call that has raised ``Rejected`` is ignored. The check does not verify that the model would reject
-        it.
+        If a state machine's method has raised ``Rejected``, the model must raise an exception for that call
+        too, for example with ``assert``. If both raise subclasses of ``Rejected``, the model's must have the
+        name of the method's class or of a base. A built-in model rejects only a ``cas`` that does not match.
+        Other rejected calls are ignored.
 
         With a class as the model, even a valid history can exhaust the limits of the search, if more than a
         few percent of its outcomes are unknown.
@@ -230,7 +286,8 @@ class History:
 
         Raises:
             PropertyViolation: There is no such order. The message shows the calls that contradict each other,
-                or an excerpt of them if the model is a class and there are more than 15.
+                or an excerpt of them if the model is a class and there are more than 15. Or a call has raised
+                ``StateMachineError``.
             ValueError: No result could have been wrong, for example because every read or every write has
                 failed; a simulated test discards such a run. Or the model lacks a recorded operation, or it
                 cannot explain the history and depends on the time or on randomness, or it changes a
@@ -240,9 +297,12 @@ class History:
         """
         if not self._calls:
             raise ValueError("the history is empty: make the calls with `await history.record(...)`")
+        for call in self._calls:
+            if call.bug:
+                raise _report_call("state machine without bugs", "This call has met a bug in a method:", call)
         # A history without a successful call is trivially linearizable, so a pass would mean nothing.
         # ``NothingToCheck`` is a ``ValueError`` that makes a search discard the run instead of reporting it.
-        if not any(call.outcome == "ok" for call in self._calls):
+        if not any(call.checked_outcome == "ok" for call in self._calls):
             raise self._nothing_to_check(f"none of the {len(self)} recorded calls has succeeded")
         if isinstance(model, str):
             self._check_builtin(model)
@@ -259,6 +319,10 @@ class History:
         """Check the history against the built-in model of this name. See ``check``."""
         if model not in MODELS:
             raise ValueError(unknown_name_message("model", model, MODELS))
+        for call in self._calls:
+            if call.rejection is not None and call.name != "cas":
+                headline = f"The model {model} never rejects this call. If your method may, pass a class:"
+                raise _report_call("linearizability", headline, call)
         register_values = _RegisterValues()
         operations = [_builtin_operation(model, call, register_values) for call in self._calls]
         verdict = check_linearizable(operations, MODELS[model])
@@ -365,6 +429,13 @@ def _report_violation(model: str, conflicting: list[_Call], notes: list[str]) ->
     return PropertyViolation("linearizability", "\n".join(lines))
 
 
+def _report_call(name: str, headline: str, call: _Call) -> PropertyViolation:
+    """Like ``_report_violation``, for a call that violates the property ``name`` in any order."""
+    if call.event is not None:
+        call.event.is_suspect = True
+    return PropertyViolation(name, f"{headline}\n{call}")
+
+
 def _probable_readers(calls: list[_Call]) -> dict[int, int]:
     """Guess which calls with unknown outcomes took effect, as a hint for the search.
 
@@ -446,6 +517,8 @@ def _register_operation(call: _Call, register_values: _RegisterValues) -> Operat
 
 def _result_to_check(call: _Call) -> Any:
     """Return the result of a call if a built-in model checks it, and otherwise None."""
+    if call.rejection is not None:  # of a ``cas``
+        return False
     return call.result if call.name in ("read", "get", "cas", "add") else None
 
 
@@ -466,7 +539,7 @@ def _operation_for_call(
         f=name,
         invoke=call.invoke,
         returned=call.returned,
-        outcome=call.outcome,
+        outcome=call.checked_outcome,
         key=key,
         value=value,
         result=result,
@@ -602,7 +675,7 @@ class _ClassModel:
         The operation's ``value`` is an index into ``_calls``. Calls with equal names, arguments and results
         all get the index of the first one, so the search treats them as interchangeable.
         """
-        key = _HashedByRepr((call.name, call.args, call.kwargs, call.result))
+        key = _HashedByRepr((call.name, call.args, call.kwargs, call.result, call.rejection))
         call_index = self._first_index_of_call.setdefault(key, len(self._calls))
         self._calls.append(call)
         # The search runs a call many times, and the model may change its arguments, so each run gets a copy.
@@ -612,7 +685,7 @@ class _ClassModel:
             f=call.name,
             invoke=call.invoke,
             returned=call.returned,
-            outcome=call.outcome,
+            outcome=call.checked_outcome,
             value=call_index,
         )
 
@@ -640,7 +713,7 @@ class _ClassModel:
         operations = [
             Operation(0, call.name, call.invoke, call.returned, "ok", value=index)
             for index, call in enumerate(self._calls)
-            if call.outcome == "ok"
+            if call.checked_outcome == "ok"
         ]
         instances = [_HashableInstance(self._initial), *reversed(self._known_instances)]
         attempts = islice(product(instances, operations), 2 * len(operations) + _DEPENDENCE_ATTEMPTS_MAX)
@@ -739,18 +812,26 @@ class _ClassModel:
         try:
             result = self._make_call(instance, call_index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
+            if self._reproduces_rejection(error, call):
+                return original
             self.last_error = f"{error!r} in {call.name}"
             self.errors[type(error)] = self.last_error
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return original if operation.outcome == "info" else IMPOSSIBLE
         finally:
             self._require_unchanged_class(call)
+        if call.rejection is not None:  # but the model has accepted the call
+            return IMPOSSIBLE
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
             return IMPOSSIBLE
         is_query = self.is_read_only(operation)
         if is_query:  # it cannot change the instance, so skip the cost of hashing and comparing the copy
             return original
         return self._wrap_and_deduplicate(instance, original=original)
+
+    def _reproduces_rejection(self, error: Exception, call: _Call) -> bool:
+        is_bug = isinstance(self._initial, StateMachine) and not isinstance(error, Rejected)
+        return call.rejection is not None and not is_bug and call.rejection.is_reproduced_by(error)
 
     def _require_unchanged_class(self, call: _Call) -> None:
         """Raise ``ValueError`` if a call has changed a container of the class. No search can undo that."""

@@ -10,7 +10,7 @@ import inspect
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -22,11 +22,8 @@ from ..history.edn import Map, parse
 from ..history.format import History, Operation, Response, Term, Txn
 from ..history.timeline import describe
 from ..workloads.user import require_assertions
-from .history import _NO_DEPENDENT_CALL, _Call, _ClassModel, _probable_readers
+from .history import _NO_DEPENDENT_CALL, MODEL_BUGS, _Call, _ClassModel, _probable_readers
 from .read_values import excluded_writers
-
-#: These exceptions indicate a bug in the model rather than a call that it forbids.
-_MODEL_BUGS: Final = (NameError, AttributeError, TypeError, ImportError, NotImplementedError)
 
 
 def load_model(spec: str) -> Callable[[], object]:
@@ -98,7 +95,7 @@ def _search(
         return Verdict(verdict="unknown", checker=model.name, reason=finding.reason)
     model.require_suitable()
     for error_type, error in model.errors.items():
-        if issubclass(error_type, _MODEL_BUGS):
+        if issubclass(error_type, MODEL_BUGS):
             raise ValueError(f"the model {model.name} raised {error}; fix it, or forbid the call with assert")
 
     culprit = recorded[finding.blocked.process]
