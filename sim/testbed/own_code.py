@@ -29,11 +29,22 @@ _INTERRUPTIONS: Final = (".__del__", "finalize.__call__", "_OwnedCallback.__call
 
 def is_own(frame: FrameType) -> bool:
     """Return whether a frame runs the user's own code."""
-    names = frame.f_globals
+    return is_own_globals(frame.f_globals)
+
+
+def is_own_globals(names: dict[str, Any]) -> bool:
+    """Return whether these are the variables of one of the user's own modules."""
     module = names.get("__name__")
     if module == "__main__":  # of a command, which may run an installed module
         module = getattr(names.get("__spec__"), "name", module)
     return ORIGINS[module] == TESTED and is_own_file(str(module), names.get("__file__"))
+
+
+def is_own_class(kind: type) -> bool:
+    """Return whether the user's own code has defined a class."""
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    # A script that pytest or ``exec`` has run need not be in ``sys.modules``.
+    return ORIGINS[kind.__module__] == TESTED and (file is None or is_own_file(kind.__module__, file))
 
 
 @cache

@@ -324,11 +324,13 @@ def test_each_invariant_gets_its_own_copy_of_the_public_data():
     assert first["role"] is Role.LEADER
     assert first.ballot < Ballot(2)
     assert first.votes == {Ballot(1): {"b"}}
-    assert vars(first.peers[0]) == {"name": "b"}
-    assert (first.sockets, first.names) == ({"b": "<Socket>"}, {"<Socket 1>": "b"})
-    for name in ("socket", "_private"):
-        with pytest.raises(AttributeError, match=f"no field '{name}', only role, ballot"):
-            getattr(first, name)
+    assert first.peers[0].name == "b"
+    assert (list(first.sockets), list(first.names.values())) == (["b"], ["b"])
+    for not_copied in (first.socket, first.peers[0].node):
+        with pytest.raises(TypeError, match="cannot be copied or is part of a cycle"):
+            not_copied.close()
+    with pytest.raises(AttributeError, match="no field '_private', only role, ballot"):
+        _ = first._private
 
 
 COMMAND = """
