@@ -6,6 +6,8 @@ from contextvars import Context, ContextVar
 from enum import StrEnum
 from typing import Any, Final, Literal, NamedTuple
 
+from .simulation_hook import SimulationHook
+
 #: The name of the block and the key. It is set in each task, on Trio or asyncio, and inherited by its child
 #: tasks. A search aims at their awaits, and a story follows their calls.
 CURRENT_TASK: Final = ContextVar[tuple[str, str] | None]("current_task", default=None)
@@ -26,6 +28,19 @@ class Reason(StrEnum):
     ACCESS_DENIED = "access-denied"
     CLAIM_DELETED = "claim-deleted"
     ROW_DELETED = "row-deleted"
+
+
+class TaskAttempt(NamedTuple):
+    """For a simulated test: one call of a task has begun or ended."""
+
+    task: str  # the words for the task in a message, which all its attempts share
+    token: int
+    has_ended: bool = False
+    is_interrupted: bool = False  # it was cancelled, or its ``held`` was lost
+    error: BaseException | None = None
+
+
+TASK_ATTEMPTS: Final = SimulationHook[TaskAttempt]()
 
 
 class TaskEvent(NamedTuple):

@@ -47,6 +47,8 @@ class Summary:
         self._unfired_faults: list[str] = []
         #: The resources that runs have used although they are not simulated.
         self._trusted_resources: set[str] = set()
+        #: The changed variables of the user's modules that hosts share, or that a crash does not reset.
+        self._kept_variables: set[str] = set()
         #: The class names of the exceptions that retried tasks have raised without failing a run.
         self._retried_errors: set[str] = set()
         #: The file systems that runs with power cuts have assumed.
@@ -70,6 +72,7 @@ class Summary:
         self._fired_kinds |= result.fired
         self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
         self._trusted_resources |= result.trusted
+        self._kept_variables |= result.kept_variables
         self._retried_errors |= result.retried_errors()
         # The assumed file system matters only if a power cut could lose writes.
         if result.uses_files and any(map(is_power_cut, result.fired)):
@@ -114,6 +117,10 @@ class Summary:
             parts.append("power cuts assumed ext4 or XFS")
         if self._trusted_resources:
             parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted_resources))}")
+        if self._kept_variables:
+            parts.append(
+                f"shared by all hosts, even after a crash: {', '.join(sorted(self._kept_variables))}"
+            )
         if self._retried_errors:
             parts.append(describe_retried_errors(self._retried_errors))
         if self.stopped_run is not None:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.task_events import TASK_ATTEMPTS, TaskAttempt
 from tercet.net.world import World
 
 from ..bridges.bridge import TaskNotAsync
@@ -28,13 +29,22 @@ async def call_task(
     Raises:
         TypeError: The task is not async.
     """
+    TASK_ATTEMPTS.send(TaskAttempt(name, held.revision))
+    has_returned = False
+    error = None
     try:
         with scope, log.running(held, name):
             await task()
+            has_returned = True
     except* TaskNotAsync as group:
         # A plain TypeError, so that an enclosing block does not blame its own task.
         raise TypeError(str(only_leaf(group))) from None
     except* Exception as group:  # a cancellation in the same group passes
+        error = group
         on_failure(group)
         if is_bug(group):
             world.report_bug(name, only_leaf(group))
+    finally:
+        is_interrupted = not has_returned and (error is None or held.lost)
+        TASK_ATTEMPTS.send(TaskAttempt(name, held.revision, True, is_interrupted, error))
+        del error  # its traceback refers to this frame

@@ -254,7 +254,10 @@ def test_bug_of_a_task_fails_a_simulated_test(error: Exception) -> None:
     ("error", "names"),
     [
         (ConnectionError(), "ConnectionError"),
-        (ExceptionGroup("", [trio.TooSlowError(), OSError(), OSError()]), "OSError, TooSlowError"),
+        (
+            ExceptionGroup("", [ConnectionError(), BrokenPipeError(), BrokenPipeError()]),
+            "BrokenPipeError, ConnectionError",
+        ),
     ],
 )
 def test_pass_lists_the_retried_exceptions(

@@ -379,7 +379,8 @@ class Releases(ClusterMachine):
             cluster.replicas[leader].transfer_leadership(cluster.replicas["n1"].member_id)
 
     async def serve_only_keys(self, release: Release) -> None:
-        await self.world.deploy(release.load().Store)
+        with pytest.raises(tercet.Rejected, match="cannot read"):
+            await self.world.deploy(release.load().Store)
         await self.wait_for_all_members()
         for member in self.world.members:
             async with tercet.connect(Cluster.client_url(member), timeout=60) as db:

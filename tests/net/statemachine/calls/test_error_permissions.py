@@ -125,7 +125,8 @@ def test_failed_upgrade_shows_its_details_only_to_a_reader_of_the_state() -> Non
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=20) as db:
             await db.call(Staff.hire, "ann", int(SECRET))
-            await world.deploy(Broken)
+            with pytest.raises(tercet.Rejected, match="rejects the deployed class Broken"):
+                await world.deploy(Broken)
             await enable_auth(db)
         await trio.sleep(3)
         for user in ("clerk", "auditor"):

@@ -288,7 +288,10 @@ def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Relea
         async with tercet.connect(timeout=20) as db:
             for release in found:
                 if release is not found[0]:
-                    await world.deploy(release.machine)
+                    try:
+                        await world.deploy(release.machine)
+                    except tercet.Rejected:
+                        return
                 for number in range(len(release.calls)):
                     try:
                         await db.call("generated.run", number)

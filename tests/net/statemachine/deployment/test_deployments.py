@@ -228,7 +228,8 @@ def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=20) as db:
             await db.call(Votes.add, "ann")
-            await world.deploy(Broken)
+            with pytest.raises(tercet.Rejected, match=r"rejects the deployed class Broken: .*KeyError"):
+                await world.deploy(Broken)
             with pytest.raises(tercet.Rejected, match=r"votes cannot be activated: Broken.upgrade: KeyError"):
                 await db.call(Votes.add, "bob")
             await db.put("keys", "still work")
@@ -245,7 +246,8 @@ def test_class_that_cannot_read_the_state_fails_only_its_calls() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db:
             await db.call(Votes.add, "ann")
-        await world.deploy(Renamed)
+        with pytest.raises(tercet.Rejected, match=r"Renamed: .*the field names is stored"):
+            await world.deploy(Renamed)
         async with tercet.connect() as db:
             await db.put("keys", "still work")
             with pytest.raises(tercet.Rejected, match=r"votes: the field names is stored.*version=2"):

@@ -87,7 +87,8 @@ def stored_names(world: tercet.SimulatedWorld) -> set[str]:
 )
 def test_renamed_class_is_rejected_until_a_choice_is_made(members: int, choice: str) -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
-        await world.deploy(Car)
+        with pytest.raises(tercet.Rejected, match=r"class Car: .*none for the stored seats"):
+            await world.deploy(Car)
         started = trio.current_time()
         message = await rejection(db)
         assert trio.current_time() - started < POLL_SECONDS
@@ -142,7 +143,8 @@ def test_class_can_be_added_and_another_dropped_afterwards() -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
         await world.deploy(Seats, Bus)
         assert await db.call(Bus.book) == 1
-        await world.deploy(Bus, Car)
+        with pytest.raises(tercet.Rejected, match=r"class Car: .*none for the stored seats"):
+            await world.deploy(Bus, Car)
         assert await db.call(Bus.book) == 2
         await rejection(db)
 
@@ -192,7 +194,8 @@ async def poll_with_outdated_rows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_decision_from_outdated_rows_creates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(world: tercet.SimulatedWorld, db: tercet.Client) -> None:
-        await world.deploy(Car)
+        with pytest.raises(tercet.Rejected, match=r"class Car: .*none for the stored seats"):
+            await world.deploy(Car)
         await poll_with_outdated_rows(monkeypatch)
         assert stored_names(world) == {"seats"}
 

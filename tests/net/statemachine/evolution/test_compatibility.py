@@ -356,7 +356,8 @@ def test_state_that_is_only_in_the_log_at_a_restart_is_reported_with_its_cause()
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect() as db:
             await db.call("shop.pay")
-        await world.deploy(shop(Payment))
+        with pytest.raises(tercet.Rejected, match="has the new event Payment"):
+            await world.deploy(shop(Payment))
         await trio.sleep(3)
         assert (
             "has the new event Payment" in world._cluster.members["n1"].notices.unavailable_machines()["shop"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime
 from enum import Enum
@@ -391,7 +392,8 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         for machine, expected in ((broken, failed), (working, "")):
             await trio.sleep(3)
-            await world.deploy(machine)
+            with pytest.raises(tercet.Rejected) if expected else nullcontext():
+                await world.deploy(machine)
             await trio.sleep(15)
             for name, member in world._cluster.members.items():
                 checks, own = (
@@ -429,7 +431,8 @@ def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
 
     async def test(world: tercet.SimulatedWorld) -> None:
         await trio.sleep(3)
-        await world.deploy(second)
+        with pytest.raises(tercet.Rejected, match="ZeroDivisionError"):
+            await world.deploy(second)
         await trio.sleep(8)
         nodes = world._cluster.replicas
         nodes[world.leader].transfer_leadership(0)

@@ -59,7 +59,7 @@ def test_failing_job_is_retried_and_keeps_its_error() -> None:
 
     async def task(key: int, value: str, held: Attempt) -> None:
         attempts.append(held.attempt)
-        raise ExceptionGroup("mirrors", [ConnectionError(value), TimeoutError()])
+        raise ExceptionGroup("mirrors", [ConnectionError(value), BrokenPipeError()])
 
     async def scenario(world: SimulatedWorld, db: Client) -> None:
         async with db.work(Queue.jobs, task, slots=1, labels=["gpu"], node="a"):
@@ -67,7 +67,7 @@ def test_failing_job_is_retried_and_keeps_its_error() -> None:
             await wait_for_counts(db, failed=1)
         status = await db.call(Queue.status, 1)
         assert (attempts, status.node) == ([1, 2, 3], "a")
-        assert status.error == "ConnectionError: down; TimeoutError"
+        assert status.error == "ConnectionError: down; BrokenPipeError"
 
     run(scenario)
 

@@ -1,0 +1,95 @@
+"""Find a task of ``spread`` or ``work`` that has failed in each of its attempts.
+
+Tercet retries such a task, so its test would pass although the work has never been done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from traceback import walk_tb
+from typing import Final
+
+from tercet.core.errors import OutcomeUnknown, Unavailable
+from tercet.core.rpc_errors import DatabaseFull
+from tercet.net.client.conflict import Conflict
+from tercet.net.client.recipes.task_errors import describe_error
+from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.task_events import TaskAttempt
+
+from ..engine.escape_guard import is_guarded_thread
+from ..world.host import CURRENT_PROCESS
+from .client_calls import ADDRESS
+from .own_code import is_own, is_own_class
+
+#: A correct task gets the errors of Tercet among these during a deployment, or when its job is deleted.
+_OUTAGES: Final = (ConnectionError, Unavailable, OutcomeUnknown, Conflict, DatabaseFull)
+
+
+@dataclass
+class _Task:
+    """The attempts of one job, or of one key of ``spread``. Times are virtual seconds."""
+
+    started_at: dict[int, float] = field(default_factory=dict)  # of the running attempts, by token
+    failures: int = 0
+    last_error: str = ""  # a text, because an exception would keep the task's sockets open
+    longest_failure: float = 0.0
+    longest_interrupted: float = 0.0  # of the attempts that were cancelled or killed
+    is_excused: bool = False  # an attempt has returned, or has met an outage
+
+    def always_fails(self, now: float) -> bool:
+        """Return whether the task has failed, and no other attempt has come further than the failed ones."""
+        durations = [self.longest_interrupted, *(now - start for start in self.started_at.values())]
+        return self.failures > 0 and not self.is_excused and max(durations) <= self.longest_failure
+
+
+class FailingTasks:
+    """Follows the attempts of one run. ``now`` returns its virtual time in seconds."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._tasks: dict[str, _Task] = {}  # by the words for the task
+
+    def add(self, attempt: TaskAttempt) -> None:
+        """Record the start or the end of an attempt."""
+        if not is_guarded_thread():  # the worker of a fixture is not part of the run
+            return
+        task = self._tasks.setdefault(attempt.task, _Task())
+        if not attempt.has_ended:
+            task.started_at[attempt.token] = self._now()
+            return
+        seconds = self._now() - task.started_at.pop(attempt.token, self._now())
+        if attempt.is_interrupted or not CURRENT_PROCESS.get().alive:
+            task.longest_interrupted = max(task.longest_interrupted, seconds)
+        elif attempt.error is None or _is_outage(attempt.error):
+            task.is_excused = True
+        else:
+            task.failures += 1
+            task.last_error = _describe(only_leaf(attempt.error))
+            task.longest_failure = max(task.longest_failure, seconds)
+
+    def require_progress(self) -> None:
+        """Raise ``AssertionError`` if a task has failed in each attempt."""
+        for name, task in self._tasks.items():
+            if task.always_fails(self._now()):
+                attempts = "its only attempt" if task.failures == 1 else f"all {task.failures} attempts"
+                raise AssertionError(
+                    f"without any fault, {name} has failed in {attempts}, with {task.last_error}\n"
+                    "To imitate an outage, raise ConnectionError or a class of your own."
+                )
+
+
+def _is_outage(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_outage, error.exceptions))
+    return isinstance(error, _OUTAGES) or is_own_class(type(error))
+
+
+def _describe(error: BaseException) -> str:
+    """Return the class and the message of an error, and the innermost line of the user's code."""
+    location = ""
+    for frame, line in walk_tb(error.__traceback__):
+        if is_own(frame):
+            location = f" ({PurePath(frame.f_code.co_filename).name}, line {line})"
+    return ADDRESS.sub("", describe_error(error)) + location
