@@ -472,6 +472,10 @@ def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None
         substitutes: The new functions, by the ``id`` of the functions that they replace.
     """
     for owner, name in references:
+        if type(owner) is dict:
+            if id(owner.get(name)) in substitutes:
+                owner[name] = substitutes[id(owner[name])]
+            continue
         if isinstance(owner, type):
             value = vars(owner).get(name)  # ``getattr`` would unwrap a static method
         else:

@@ -1,8 +1,9 @@
 """Find the references that modules made before a run, as in ``from time import sleep``.
 
 Replacing ``time.sleep`` does not affect them. The search covers the globals of every Python module, the
-attributes of its classes, and the default arguments and closures of its functions and methods. It does not
-cover other objects, such as a ``functools.partial``.
+attributes of its classes, and the default arguments and closures of its functions and methods. In the code
+under test, it also covers the small dictionaries and the objects in such variables. It does not cover other
+containers, or a ``functools.partial``.
 
 The same pass collects the classes whose instances should get a deterministic hash from ``process.hashes``,
 instead of one from their address. Otherwise a set of them would have another order in each run.
@@ -18,19 +19,21 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from ...engine.origins import is_user_code, keeps_real_functions
+from ...engine.origins import ORIGINS, TESTED, is_user_code, keeps_real_functions
 from ..process.hashes import can_number
 
 # Bits of ``type.__flags__``
 _IMMUTABLE_TYPE: Final = 1 << 8
 _HEAP_TYPE: Final = 1 << 9
+#: A larger dictionary is data, and no table of functions.
+_TABLE_ITEMS_MAX: Final = 50
 
 
 class Reference(NamedTuple):
     """An attribute whose value is a replaced function, or a tuple or dict that contains one."""
 
-    owner: Any
-    name: str
+    owner: Any  # if this is a ``dict``, the reference is its item with the key ``name``
+    name: Any
 
 
 class SearchResult(NamedTuple):
@@ -174,6 +177,28 @@ class ReferenceFinder:
                     yield from self._search_namespace(value, module)
             elif type(value) is FunctionType and value.__module__ == module:  # it is not imported
                 yield from self._search_function(value)
+            elif ORIGINS[module] == TESTED and not str(name).startswith("__"):
+                yield from self._search_table(value)
+
+    def _search_table(self, value: Any) -> Iterator[Reference]:
+        """Yield the references in a dictionary or an object's attributes, and in the dictionaries there.
+
+        For example, NumPy has an object with the attribute ``{None: open}``.
+        """
+        table = value
+        if type(value) is not dict:
+            if not type(value).__dictoffset__ or issubclass(type(value), type | ModuleType | FunctionType):
+                return
+            try:
+                table = object.__getattribute__(value, "__dict__")  # ``vars`` could make a lazy object load
+            except (AttributeError, TypeError):
+                return
+        if type(table) is not dict or len(table) > _TABLE_ITEMS_MAX:
+            return
+        for candidate in (table, *table.values()):
+            if type(candidate) is dict and len(candidate) <= _TABLE_ITEMS_MAX:
+                keys = [key for key, item in candidate.items() if id(item) in self._wanted_by_id]
+                yield from (Reference(candidate, key) for key in keys if key != "__wrapped__")
 
     def _search_function(self, function: FunctionType) -> Iterator[Reference]:
         """Yield the references in the default arguments and the closure of a function."""
