@@ -15,7 +15,6 @@ from ..recording.timeline import FaultEvent, Timeline
 from ..world.host import DISK_FAILURES, Outage
 from ..world.link import Link
 from ..world.overrides import Overrides
-from .catalog import Trait, has_trait
 from .context import Heal, LinkEffect, SelectLinks, Topology
 from .kind import Fault
 from .nemesis import OperatorInjector
@@ -84,14 +83,9 @@ class ComposingNemesis(SimNemesis):
             self._own_faults.add(number)
         return number
 
-    def begin(self, fault: Fault) -> int | None:
-        """Also end the previous fault of a kind that moves. The test and the schedule each have their own."""
-        if has_trait(fault, Trait.MOVES):
-            for number, active in list(self._active.items()):
-                has_same_owner = (number in self._own_faults) == self._is_injecting_own_fault
-                if active.event.fault == fault.kind and has_same_owner:
-                    self.end(number)
-        return super().begin(fault)
+    def _may_end(self, number: int) -> bool:
+        """The test and the schedule each have a moving fault of their own."""
+        return (number in self._own_faults) == self._is_injecting_own_fault
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
         """Also let a fault of the test replace a scheduled one that waits for the same operation."""

@@ -129,8 +129,16 @@ class SimNemesis(Nemesis):
 
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now. See ``Nemesis.begin``."""
+        if has_trait(fault, Trait.MOVES):
+            for number, active in list(self._active.items()):
+                if active.event.fault == fault.kind and self._may_end(number):
+                    self.end(number)
         self._cuts_before_fault = self.sim.network.cuts()
         return super().begin(fault)
+
+    def _may_end(self, number: int) -> bool:
+        """Return whether the moving fault that is being injected may end an active one of its kind."""
+        return True
 
     def _add_details(self, event: FaultEvent) -> None:
         """Also name the fault's trigger, and the links that it has cut."""

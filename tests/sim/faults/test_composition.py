@@ -23,7 +23,7 @@ STOPPING = ["kill", "power-cut", "power-cut-all", "pause", "kill-process", "term
 NETWORK = [
     name
     for name, kind in KINDS.items()
-    if kind.acts_on == "network" and kind.durations[1] and Trait.MEMBER_ONLY not in kind.traits
+    if kind.acts_on == "network" and kind.durations[1] and not kind.traits & (Trait.MEMBER_ONLY | Trait.MOVES)
 ]
 LASTING = [*STOPPING, *NETWORK, "mtu", "slow-cpu", "slow-disk", "slow-dns", "dns-outage", "no-record"]
 #: Each of these meets every lasting fault.
