@@ -1,4 +1,4 @@
-"""Make the runs that aim at a protocol between the test's own servers: ``link_cuts`` and ``quorum_faults``.
+"""Offer the runs that aim at a protocol between the test's own servers: ``link_cuts`` and ``quorum_faults``.
 
 They precede the stages of a search, and are additional to its budget. Other tests have no such runs.
 """
@@ -6,7 +6,7 @@ They precede the stages of a search, and are additional to its budget. Other tes
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from random import Random
 from typing import Final
 
@@ -16,7 +16,8 @@ from .budget import Shard
 from .link_cuts import LinkCut, plan_link_cuts
 from .plan import TestPlan
 from .quorum_faults import QUORUM_FAULTS, WITH_CRASHES, QuorumAttempt, QuorumFaults
-from .runs import ExpectPlans, SimulationResult
+from .runs import SimulationResult
+from .sources import PlanQueue, Source
 
 #: The faults at quorums are aimed at this many runs without faults. Each has its own seed, which decides the
 #: order of the rounds, and what a power cut loses.
@@ -24,6 +25,8 @@ _BASELINES: Final = 5
 #: If the servers also talk to each other, the link cuts take many runs already.
 _BASELINES_WITH_LINK_CUTS: Final = 2
 _SEEDS: Final = 2**16
+_LINK_CUTS: Final = "link cuts"
+_QUORUMS: Final = "quorums"
 
 
 class ProtocolCoverage:
@@ -73,10 +76,9 @@ class ProtocolCoverage:
 
 
 class ProtocolSearch:
-    """Plans and makes the runs. Its generators yield each result, so that the caller can stop at a failure.
+    """Creates the sources of the runs. A whole search calls ``plan`` first.
 
     Args:
-        run: Runs a plan, and counts the run in the summary.
         baseline: The first run, which has passed without faults.
         kinds: The allowed kinds of fault.
         long_ms: The duration of a long fault.
@@ -84,84 +86,85 @@ class ProtocolSearch:
 
     def __init__(
         self,
-        run: Callable[[TestPlan], SimulationResult],
-        expect: ExpectPlans,
         baseline: SimulationResult,
         kinds: Collection[str],
         long_ms: int,
+        rng: Random,
         coverage: ProtocolCoverage,
     ) -> None:
-        self._run = run
-        self._expect = expect
         self._baseline = baseline
         self._kinds = kinds
         self._long_ms = long_ms
+        self._rng = rng
         self._coverage = coverage
+        #: The attempts at the quorums of the runs without faults so far.
+        self._at_quorums: list[QuorumAttempt] = []
         #: An estimate for the progress line.
         self.runs_left = 0
 
-    def make_runs(
-        self, shard: Shard, rng: Random, seed_count: int | None = None
-    ) -> Iterator[SimulationResult]:
-        """Make a shard's link cuts, and then its faults at quorums.
+    def plan(self, shard: Shard, seed_count: int | None = None) -> tuple[Source, Source]:
+        """Return a shard's link cuts, and the further runs without faults that ``at_quorums`` aims at.
 
         Args:
-            seed_count: The number of the shard's fixed seeds, or None. It limits both groups of runs, but
-                each link gets one cut.
+            seed_count: The number of the shard's fixed seeds, or None. It limits the cuts and the runs at
+                quorums, but each link gets one cut.
         """
-        cuts = plan_link_cuts(self._baseline, self._kinds, self._long_ms, shard, rng)
-        self._coverage.add_planned(cuts)
-        attempts = self._plan_at_quorums(self._baseline, rng)
+        cuts = self._plan_cuts(shard)
+        attempts = self._at_quorums = self._plan_at_quorums(self._baseline)
         baselines_of_all_shards = _BASELINES_WITH_LINK_CUTS if cuts else _BASELINES
         baseline_count = shard.part_of(baselines_of_all_shards) if attempts else 0
         if seed_count is not None:
             cuts = [cut for position, cut in enumerate(cuts) if position < seed_count or not cut.has_restart]
             baseline_count = min(baseline_count, max(seed_count // (len(attempts) + 1), 1))
             del attempts[seed_count:]
-        further_baselines = [TestPlan(rng.randrange(_SEEDS)) for _ in range(baseline_count - 1)]
-        self.runs_left = len(cuts) + len(further_baselines) + baseline_count * len(attempts)
-        try:
-            yield from self._make_attempts(cuts, followed_by=further_baselines)
-            for position, plan in enumerate(further_baselines, 1):
-                self._expect([*further_baselines[position:], *(attempt.plan for attempt in attempts)])
-                result = self._run(plan)
-                self.runs_left -= 1
-                yield result
-                attempts += self._plan_at_quorums(result, rng)
-            # As in the stages, a failure that needs a power cut must not hide one that needs none.
-            attempts.sort(key=lambda attempt: attempt.name in WITH_CRASHES)
-            yield from self._make_attempts(attempts)
-        finally:
-            self.runs_left = 0
+        baselines = [TestPlan(self._rng.randrange(_SEEDS)) for _ in range(baseline_count - 1)]
+        self.runs_left = len(cuts) + len(baselines) + baseline_count * len(attempts)
+        return self._source_of(_LINK_CUTS, cuts), PlanQueue(_QUORUMS, baselines, self._add_baseline)
 
-    def make_runs_for_example(self, rng: Random) -> Iterator[SimulationResult]:
-        """Make one link cut and one run with faults at a quorum, for an example of ``@given``."""
-        cuts = plan_link_cuts(self._baseline, self._kinds, self._long_ms, Shard(), rng)
+    def at_quorums(self) -> Source:
+        """Return the runs with faults at the quorums of all runs without faults so far."""
+        # As in the stages, a failure that needs a power cut must not hide one that needs none.
+        attempts = sorted(self._at_quorums, key=lambda attempt: attempt.name in WITH_CRASHES)
+        return self._source_of(_QUORUMS, attempts)
+
+    def one_link_cut(self) -> Source:
+        """Return one of the link cuts, if there are any."""
+        cuts = self._plan_cuts(Shard())
+        return self._source_of(_LINK_CUTS, [self._rng.choice(cuts)] if cuts else [])
+
+    def one_at_quorum(self) -> Source:
+        """Return one of the runs with faults at a quorum, if there are any."""
+        attempts = self._plan_at_quorums(self._baseline)
+        if not attempts:
+            return self._source_of(_QUORUMS, [])
+        attempt = self._rng.choice(attempts)
+        if attempt.name in WITH_CRASHES:
+            # All examples have the same seed in their first run, so each power cut would lose the same.
+            attempt = attempt._replace(plan=replace(attempt.plan, seed=self._rng.randrange(_SEEDS)))
+        return self._source_of(_QUORUMS, [attempt])
+
+    def _plan_cuts(self, shard: Shard) -> list[LinkCut]:
+        cuts = plan_link_cuts(self._baseline, self._kinds, self._long_ms, shard, self._rng)
         self._coverage.add_planned(cuts)
-        attempts: list[LinkCut | QuorumAttempt] = [rng.choice(cuts)] if cuts else []
-        if at_quorums := self._plan_at_quorums(self._baseline, rng):
-            attempt = rng.choice(at_quorums)
-            if attempt.name in WITH_CRASHES:
-                # All examples have the same seed in their first run, so each power cut would lose the same.
-                attempt = attempt._replace(plan=replace(attempt.plan, seed=rng.randrange(_SEEDS)))
-            attempts.append(attempt)
-        yield from self._make_attempts(attempts)
+        return cuts
 
-    def _plan_at_quorums(self, baseline: SimulationResult, rng: Random) -> list[QuorumAttempt]:
-        return QuorumFaults(baseline, self._kinds, self._long_ms, rng).plan()
+    def _plan_at_quorums(self, baseline: SimulationResult) -> list[QuorumAttempt]:
+        return QuorumFaults(baseline, self._kinds, self._long_ms, self._rng).plan()
 
-    def _make_attempts(
-        self, attempts: Sequence[LinkCut | QuorumAttempt], followed_by: Sequence[TestPlan] = ()
-    ) -> Iterator[SimulationResult]:
+    def _add_baseline(self, result: SimulationResult) -> None:
+        self.runs_left -= 1
+        self._at_quorums += self._plan_at_quorums(result)
+
+    def _source_of(self, name: str, attempts: Sequence[LinkCut | QuorumAttempt]) -> Source:
         # A short test has few rounds, so two attempts may have the same plan.
         by_plan = {attempt.plan: attempt for attempt in attempts}
-        plans = [*by_plan, *followed_by]
-        for position, (plan, attempt) in enumerate(by_plan.items(), 1):
-            self._expect(plans[position:])
-            result = self._run(plan)
-            self._coverage.add_made(attempt, result)
+        in_order = iter(by_plan.values())
+
+        def count(result: SimulationResult) -> None:
+            self._coverage.add_made(next(in_order), result)
             self.runs_left = max(self.runs_left - 1, 0)
-            yield result
+
+        return PlanQueue(name, by_plan, count)
 
 
 def _times(count: int) -> str:

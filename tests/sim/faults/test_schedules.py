@@ -15,6 +15,8 @@ from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.faults.schedules import format_fault, read_fault, read_faults
 from tercet.sim.faults.triggers import EVENTS
 
+from tests.support.sim.search.invocations import invoke
+
 KILL = {"at": 100, "kind": "kill", "duration": 50, "targets": ["n1"]}
 MISTAKES = [
     ({"targets": ["n4"]}, "unknown host 'n4'"),
@@ -107,7 +109,7 @@ def test_world_rejects_a_played_fault_on_a_host_that_it_never_had() -> None:
 
 def test_replay_rejects_a_fault_after_the_end_of_the_test() -> None:
     test = tercet.simulate()(idle)
-    test.tercet_simulation.replay_plan_text = "0,kill@1500+10:a"
+    invoke(test, replay_plan_text="0,kill@1500+10:a")
     with pytest.raises(ValueError, match=r"it starts at 1\.5 s, but the run ends at 1 s"):
         test()
 
@@ -118,7 +120,7 @@ def test_failing_replay_also_names_a_fault_that_could_not_fire() -> None:
         await idle(world)
         raise KeyError("lost")
 
-    test.tercet_simulation.replay_plan_text = "0,kill@0+10:b"
+    invoke(test, replay_plan_text="0,kill@0+10:b")
     with pytest.raises(KeyError) as caught:
         test()
     assert any("unknown host 'b'" in note for note in caught.value.__notes__)

@@ -23,6 +23,7 @@ from tercet.sim.testbed.world import SimulatedWorld
 
 from tests.support.plugins.tiers import nightly
 from tests.support.sim.host_os.programs import run
+from tests.support.sim.search.invocations import invoke
 
 
 def save_file(number: int, *, sync_file: bool, sync_directory: bool) -> None:
@@ -87,7 +88,7 @@ def test_replacing_a_file_without_both_syncs_fails_and_replays(sync_file: bool, 
         test()
     report = failure.value.__notes__[-1]
     assert "with 1 injected fault" in report
-    test.tercet_simulation.replay_plan_text = report.partition("--tercet-replay '")[2].partition("'")[0]
+    invoke(test, replay_plan_text=report.partition("--tercet-replay '")[2].partition("'")[0])
     with pytest.raises(failure.type):
         test()
 

@@ -15,9 +15,10 @@ import trio
 
 import tercet
 from tercet.sim.search import baselines
+from tercet.sim.search.failure_search import FailureSearch
 from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.random_plans import RandomPlans
 from tercet.sim.search.runs import WorldConfig, run_test
-from tercet.sim.search.search import Search
 
 from tests.support.sim.search.http_programs import post, serve
 
@@ -29,12 +30,12 @@ Test = Callable[[tercet.SimulatedWorld], Awaitable[None]]
 @pytest.fixture(autouse=True)
 def without_random_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A random run could find these bugs too."""
-    monkeypatch.setattr(Search, "_try_seeds", lambda *_: None)
+    monkeypatch.setattr(RandomPlans, "of_seeds", lambda *_: iter(()))
 
 
 @pytest.fixture
 def without_shrinking(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Search, "_shrink", lambda _, failure: failure)
+    monkeypatch.setattr(FailureSearch, "_shrink", lambda _, failure: failure)
 
 
 def failing_plan(test: Test, **options: Any) -> TestPlan:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import pytest
 import trio
+from hypothesis import settings
 from msgspec.structs import replace
 
 import tercet
-from tercet.sim.search.baselines import BaselinePool
-from tercet.sim.search.budget import SearchBudget, Shard
 from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan
-from tercet.sim.search.point_coverage import PointCoverage
-from tercet.sim.search.point_search import PointSearch
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
-from tercet.sim.search.stages import stages_for
+from tercet.sim.search.search import Search
+from tercet.sim.search.space import SearchSpace
+from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable
 from tercet.sim.testbed.sent_requests import Effect, SentRequests
 
 from tests.support.net.client.mirror import Flags
@@ -71,26 +72,20 @@ def baseline() -> SimulationResult:
 
 def required_runs(baseline: SimulationResult, kind: str) -> list[tuple[str, int]]:
     """Return the request and the fault's length in ms of each run that a search makes beyond its budget."""
-    lengths, coverage = choose_fault_lengths(baseline, None), PointCoverage()
-    pool = BaselinePool([kind], lengths, coverage)
-    pool.add(baseline, Shard())
-    attempts = reversed(pool.at_requests)  # of attempts with equal faults, the first one runs
-    texts = {item.faults: request.text for item in attempts if (request := item.points[0].request)}
-    search = PointSearch(
-        lambda plan, _: replace(baseline, plan=plan),
-        baseline,
-        pool,
-        lengths,
-        Shard(),
-        coverage,
-        expect=lambda plans: None,
+    table = DefaultTable(
+        SearchSpace(baseline, (kind,)), Summary(), HypothesisOptions(settings(max_examples=100), "")
     )
-    search.may_exceed_budget = True
-    budget = SearchBudget(runs=1)
-    budget.runs_made = 1
-    [stage] = stages_for(baseline, [kind], "common")
-    runs = search.make_runs(stage, budget, 1, lambda _: None, shares_budget=True)
-    return [(texts[run.plan.schedule], run.plan.schedule[0].duration) for run in runs if run]
+    table.budget.runs_made = int(table.budget.runs_max)
+    attempts = reversed(table.pool.at_requests)  # of attempts with equal faults, the first one runs
+    texts = {item.faults: request.text for item in attempts if (request := item.points[0].request)}
+    plans = []
+
+    def run(plan: TestPlan) -> SimulationResult:
+        plans.append(plan)
+        return replace(baseline, plan=plan, sent=SentRequests())
+
+    Search(table, run).find_failure()
+    return [(texts[plan.schedule], plan.schedule[0].duration) for plan in plans if plan.schedule]
 
 
 def test_only_commands_and_the_end_of_the_users_lease_are_writes(baseline: SimulationResult) -> None:

@@ -16,8 +16,8 @@ from tercet.sim.search.failing_plans import FailingPlans
 from tercet.sim.search.last_failure import LastFailure
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
-from tercet.sim.search.simulate import register_with_hypothesis
 
+from tests.support.sim.search.invocations import invoke
 from tests.support.sim.search.udp_protocols import one_primary, rising_counter
 
 FIXED = settings(database=None, derandomize=True, deadline=None)
@@ -95,10 +95,7 @@ class Project:
                 self.unlucky.append(world._sim.seed)
             assert self.is_fixed or world._sim.seed not in self.unlucky or max(numbers, default=0) < 10
 
-        register_with_hypothesis(test)
-        simulation = test.tercet_simulation  # type: ignore[attr-defined]
-        simulation.pytest_argument = "test_a.py::test"  # as the plugin does
-        simulation.summary = simulation.create_summary()
+        invoke(test, pytest_argument="test_a.py::test", collects_summary=True)
         return test
 
 
@@ -112,7 +109,7 @@ def test_input_shrinks_with_the_failing_plan_which_is_stored_until_the_test_pass
     project.is_fixed = True
     test = project.create_test((Phase.reuse,))
     test()
-    test.tercet_simulation.check_all_examples()
+    test.tercet_simulation.execution.check_all_examples()
     assert not any(project.database.data.values())
 
 
@@ -124,7 +121,7 @@ def test_examples_get_link_cuts_and_the_last_report_has_the_messages() -> None:
     async def test(world: tercet.SimulatedWorld, checks: int, _: int) -> None:
         await one_primary(world, has_lease=False, checks=checks)
 
-    register_with_hypothesis(test)
+    invoke(test)
     with pytest.raises(AssertionError, match="two primaries") as caught:
         test()
     report = "\n".join(caught.value.__notes__)
@@ -141,8 +138,7 @@ def test_each_example_gets_one_run_at_a_quorum() -> None:
     async def test(world: tercet.SimulatedWorld, _: bool) -> None:
         await rising_counter(world)
 
-    simulation = test.tercet_simulation  # type: ignore[attr-defined]
-    simulation.summary = simulation.create_summary()
+    execution = invoke(test, collects_summary=True)
     test()
-    assert str(simulation.summary).startswith("6 runs")
-    assert "runs aimed at quorums of a, b, c" in str(simulation.summary)
+    assert str(execution.summary).startswith("6 runs")
+    assert "runs aimed at quorums of a, b, c" in str(execution.summary)

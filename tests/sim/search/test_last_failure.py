@@ -11,7 +11,9 @@ from hypothesis import settings
 from hypothesis.database import InMemoryExampleDatabase
 
 import tercet
-from tercet.sim.search import search
+from tercet.sim.search import failure_search
+
+from tests.support.sim.search.invocations import invoke
 
 
 class Project:
@@ -37,7 +39,7 @@ class Project:
         """Return the verdict and the number of runs."""
         self.runs = 0
         test: Any = self.settings(tercet.simulate(faults=faults, **options)(self.test))
-        test.tercet_simulation.pytest_argument = "test_a.py::test"  # as the plugin does
+        invoke(test, pytest_argument="test_a.py::test")
         with suppress(AssertionError):
             test()
             return "passed", self.runs
@@ -78,7 +80,7 @@ def test_interrupted_shrinking_is_repeated(
         raise KeyboardInterrupt
 
     project = Project()
-    monkeypatch.setattr(search, "shrink", interrupt)
+    monkeypatch.setattr(failure_search, "shrink", interrupt)
     for seeds in (10, 0):
         with pytest.raises(KeyboardInterrupt):
             project.search(seeds=seeds)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -14,9 +15,12 @@ import tercet
 from tercet.sim.search.budget import Shard
 from tercet.sim.search.link_cuts import LINK_CUTS_MAX, LinkCut, plan_link_cuts
 from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
+from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable, SeedsTable, Table
 
 from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.udp_protocols import one_primary, rising_counter
@@ -115,36 +119,38 @@ def test_short_search_finds_a_primary_that_has_lost_only_its_monitor(seeds: int 
     assert "cut-link a monitor" in caught.value.__notes__[-1]
 
 
-def search_without_runs(summary: Summary, plans: list[TestPlan]) -> Search:
-    """Return a search whose runs all end before their faults."""
+def plans_without_runs(table: Table) -> list[TestPlan]:
+    """Return the plans of a search whose runs all end before their faults."""
+    plans = []
 
     def run(plan: TestPlan) -> SimulationResult:
         plans.append(plan)
         return replace(baseline(), plan=plan)
 
-    return Search(
-        run, baseline(), ("cut-link", "kill"), 0, "common", Shard(), summary, tries_fault_points=False
-    )
+    Search(table, run).find_failure()
+    return plans
+
+
+def space() -> SearchSpace:
+    return SearchSpace(baseline(), ("cut-link", "kill"), file_system="common")
 
 
 @pytest.mark.parametrize(("seeds", "cuts"), [(0, 0), (1, 2), (5, 5)])
 def test_seeds_get_as_many_cuts_but_one_for_each_link(seeds: int, cuts: int) -> None:
-    plans: list[TestPlan] = []
-    search_without_runs(Summary(), plans).run_with_seeds(range(seeds))
-    assert len(plans) == seeds + cuts
+    with mock.patch.object(SeedsTable, "_begin_stages", return_value=()):
+        assert len(plans_without_runs(SeedsTable(space(), Summary(), range(seeds)))) == cuts
 
 
 def test_summary_does_not_count_a_cut_that_never_fired() -> None:
     summary = Summary()
-    search_without_runs(summary, []).run_with_seeds([0])
+    plans_without_runs(SeedsTable(space(), summary, [0]))
     assert "\n  links between servers: cut 0 of 2\n" in f"{summary}\n"
     assert "links without a cut: a<->monitor, b<->monitor" in summary.details()
 
 
 def test_cuts_end_with_the_time_of_a_search() -> None:
-    plans: list[TestPlan] = []
-    search_without_runs(Summary(), plans).run_with_hypothesis(settings(database=None), "test", seconds=1e-9)
-    assert len(plans) == 1
+    options = HypothesisOptions(settings(database=None), "test")
+    assert len(plans_without_runs(DefaultTable(space(), Summary(), options, seconds=1e-9))) == 1
 
 
 @pytest.mark.costly

@@ -15,12 +15,13 @@ from hypothesis import strategies as st
 import tercet
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.recording.timeline import CheckerNoteEvent
+from tercet.sim.search.execution import CHECK_MEMBERS_VARIABLE
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, create_world, run_in_world
-from tercet.sim.search.simulate import CHECK_MEMBERS_VARIABLE, register_with_hypothesis
 
 from tests.support.plugins.tiers import nightly
 from tests.support.sim import embedded
+from tests.support.sim.search.invocations import invoke
 from tests.support.user_pytest import run_pytest
 
 BUG_IN_TERCET = "This is a bug in Tercet, not in your test"
@@ -161,7 +162,7 @@ def test_example_of_given_is_checked() -> None:
         await put(world)
         raise KeyError(data.draw(st.none()))
 
-    register_with_hypothesis(test)
+    invoke(test)
     with pytest.raises(tercet.PropertyViolation, match=BUG_IN_TERCET):
         test()
 

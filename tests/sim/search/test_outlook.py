@@ -16,9 +16,12 @@ from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.point_coverage import PointCoverage
 from tercet.sim.search.progress_line import Outlook
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import RunPlan, SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
+from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable, SeedsTable
 from tercet.sim.testbed.sent_requests import SentRequests
 
 pytestmark = pytest.mark.costly
@@ -59,11 +62,13 @@ def list_runs(
         runs.append((plan, search.outlook()))
         return run(plan) if run else replace(baseline, plan=plan, sent=SentRequests())
 
-    search = Search(record, baseline, kinds, 1, "common", shard, Summary())
+    space = SearchSpace(baseline, kinds, 1, "common", shard)
+    options = HypothesisOptions(settings(max_examples=100, derandomize=True, phases=[Phase.generate]), "")
     if seeds is None:
-        search.run_with_hypothesis(settings(max_examples=100, derandomize=True, phases=[Phase.generate]), "")
+        search = Search(DefaultTable(space, Summary(), options), record)
     else:
-        search.run_with_seeds(range(seeds))
+        search = Search(SeedsTable(space, Summary(), range(seeds)), record)
+    search.find_failure()
     return runs
 
 

@@ -16,7 +16,7 @@ import trio
 from hypothesis import settings
 
 import tercet
-from tercet.sim.search import search
+from tercet.sim.search import tables
 from tercet.sim.search.failure_report import format_failure
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import WorldConfig, run_test
@@ -160,7 +160,7 @@ def test_short_search_crashes_at_every_line(
     examples: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = install(tmp_path)
-    monkeypatch.setattr(search, "_EXAMPLES_MAX", 2)  # the default budget, as for a test with slow runs
+    monkeypatch.setattr(tables, "_EXAMPLES_MAX", 2)  # the default budget, as for a test with slow runs
 
     interrupted = set()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import cache, partial
 from random import Random
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -15,10 +16,14 @@ from tercet.sim.faults.catalog import Environment, parse_kinds
 from tercet.sim.faults.schedules import require_valid_schedule
 from tercet.sim.search.budget import Shard
 from tercet.sim.search.plan import TestPlan, read_plan
-from tercet.sim.search.protocol_search import ProtocolCoverage, ProtocolSearch
 from tercet.sim.search.quorum_faults import QUORUM_FAULTS, QuorumFaults
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.rounds import find_rounds
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, run_test
+from tercet.sim.search.search import Search
+from tercet.sim.search.space import SearchSpace
+from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable, SeedsTable, Table
 
 from tests.support.plugins.tiers import nightly
 from tests.support.sim.search import paxos
@@ -142,9 +147,13 @@ def planned_runs(shard: Shard, seed_count: int | None = None) -> tuple[list[Test
             unannounced.append(plan)
         return replace(baseline(), plan=plan)
 
-    search = ProtocolSearch(run, announced.update, baseline(), kinds_of("all"), LONG_MS, ProtocolCoverage())
-    list(search.make_runs(shard, Random(0), seed_count))
-    assert search.runs_left == 0
+    space = SearchSpace(baseline(), tuple(kinds_of("all")), shard=shard, longest_fault_seconds=LONG_MS / 1000)
+    table: Table = DefaultTable(space, Summary(), HypothesisOptions(settings(), "test", seed=0))
+    if seed_count is not None:
+        table = SeedsTable(space, Summary(), range(seed_count))
+    with mock.patch.object(table, "_begin_stages", return_value=()):
+        Search(table, run, announced.update).find_failure()
+    assert table.protocol.runs_left == 0
     return plans, unannounced
 
 

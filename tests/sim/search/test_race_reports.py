@@ -30,12 +30,14 @@ from tercet.sim.recording.timeline import (
     ProgramCallEvent,
     TimelineEvent,
 )
-from tercet.sim.search import search
+from tercet.sim.search import tables
 from tercet.sim.search.budget import SearchBudget
 from tercet.sim.search.failure_report import format_failure, with_test_end
 from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.story.selection import tell_story
+
+from tests.support.sim.search.invocations import invoke
 
 
 def run(*programs: Callable[[], object], plan: str = "0") -> SimulationResult:
@@ -304,9 +306,9 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     def budget_of_40_readings(runs: float, seconds: float) -> SearchBudget:
         return SearchBudget(runs, seconds=40, clock=count().__next__)
 
-    monkeypatch.setattr(search, "SearchBudget", budget_of_40_readings)
+    monkeypatch.setattr(tables, "SearchBudget", budget_of_40_readings)
     test: Any = settings(database=None, derandomize=True)(tercet.simulate(clients=1, faults="kill")(body))
-    test.tercet_simulation.search_seconds = 3600
+    invoke(test, search_seconds=3600)
     with pytest.raises(AssertionError) as caught:
         test()
     listed = re.findall(
@@ -314,7 +316,7 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     )
     assert sorted(message for message, _ in listed) == ["first", "second"]
     for message, plan in listed:
-        result = run_test(body, test.tercet_simulation.world_config, read_plan(plan))
+        result = run_test(body, test.tercet_simulation.test.world_config, read_plan(plan))
         assert str(result.error).startswith(message)
 
 

@@ -22,8 +22,8 @@ from tercet.sim.recording.timeline import FaultEvent
 from tercet.sim.search.budget import SearchBudget
 from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.random_plans import GeneratedPlans
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
-from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
 
 from tests.support.sim.search.library import install
@@ -45,7 +45,7 @@ def search(test: Test, examples: int = 100, **options: Any) -> str:
 
 def aimed_runs(test: Test, examples: int = 99, **options: Any) -> None:
     """Make only the runs that aim at fault points. They must pass."""
-    with mock.patch.object(Search, "_try_random_runs", return_value=None):
+    with mock.patch.object(GeneratedPlans, "take_turn", return_value=None):
         assert search(test, examples, **options) == ""
 
 
@@ -310,8 +310,8 @@ def test_aimed_runs_beyond_the_budget_leave_the_random_runs_their_time(
 ) -> None:
     runs = []
     cpu_seconds = [0.0]
-    monkeypatch.setattr("tercet.sim.search.search.cpu_seconds", lambda: cpu_seconds[0])
-    monkeypatch.setattr("tercet.sim.search.search.SearchBudget", budget_without_minimum)
+    monkeypatch.setattr("tercet.sim.search.tables.cpu_seconds", lambda: cpu_seconds[0])
+    monkeypatch.setattr("tercet.sim.search.tables.SearchBudget", budget_without_minimum)
 
     async def test(world: tercet.SimulatedWorld) -> None:
         runs.append(world)

@@ -17,9 +17,9 @@ from tercet.sim.faults.catalog import KINDS
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.shrinking import shrink
-from tercet.sim.search.simulate import register_with_hypothesis
 
 from tests.support.plugins.tiers import nightly
+from tests.support.sim.search.invocations import invoke
 from tests.support.user_pytest import run_pytest
 
 
@@ -226,7 +226,7 @@ def test_first_failing_example_is_printed_without_the_plugin(capfd: pytest.Captu
         numbers.append(number)
         assert number < 3
 
-    register_with_hypothesis(test)
+    invoke(test)
     with pytest.raises(AssertionError):
         test()
     first = next(number for number in numbers if number >= 3)

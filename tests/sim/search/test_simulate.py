@@ -19,16 +19,17 @@ from hypothesis.errors import FailedHealthCheck, Unsatisfiable
 
 import tercet
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.search.budget import SearchBudget, Shard
+from tercet.sim.search.budget import SearchBudget, Until
 from tercet.sim.search.earlier_runs import StateLeaked
 from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.random_plans import GeneratedPlans, HypothesisOptions, RandomPlans
 from tercet.sim.search.runs import SimulationResult
-from tercet.sim.search.search import Search
 from tercet.sim.search.shrinking import shrink
-from tercet.sim.search.simulate import register_with_hypothesis
-from tercet.sim.search.summary import Summary
+from tercet.sim.search.space import SearchSpace
+from tercet.sim.search.stages import stages_for
 
 from tests.support.plugins.tiers import nightly
+from tests.support.sim.search.invocations import invoke
 from tests.support.user_pytest import run_pytest
 
 
@@ -63,7 +64,7 @@ def test_generated_data_is_shrunk_and_reported() -> None:
             await trio.sleep(pause)
         assert world.now < 7
 
-    register_with_hypothesis(test)
+    invoke(test)
     with pytest.raises(AssertionError) as caught:
         test()
     report = "\n".join(caught.value.__notes__)
@@ -321,9 +322,9 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         await trio.sleep(1)
 
     for plan in ("0,pause@1+1:c1", "0"):
-        test.tercet_simulation.replay_plan_text = plan  # type: ignore[attr-defined]
+        invoke(test, replay_plan_text=plan)
         test()
-    test.tercet_simulation.replay_plan_text = "0,pause@1+1:web"  # type: ignore[attr-defined]
+    invoke(test, replay_plan_text="0,pause@1+1:web")
     with pytest.raises(ValueError, match="is invalid: unknown host 'web'; choices: c1"):
         test()
 
@@ -349,7 +350,7 @@ def test_passing_replay_names_the_faults_that_never_fired(
     async def test(world: tercet.SimulatedWorld) -> None:
         await world.host("c1").run(work)
 
-    test.tercet_simulation.replay_plan_text = f"0,{unfired},{fired}".replace(",,", ",")  # type: ignore[attr-defined]
+    invoke(test, replay_plan_text=f"0,{unfired},{fired}".replace(",,", ","))
     test()
     assert re.findall("never fired: (.*)", capsys.readouterr().err) == unfired.split()
 
@@ -490,8 +491,17 @@ def test_outcome_of_a_plan_does_not_depend_on_the_plans_before_it() -> None:
         error = KeyError() if plan.seed == 2 else None
         return SimulationResult(plan=plan, error=error, digest="", seconds=1, hosts=("a",), timeline=[])
 
-    search = Search(run, run(TestPlan()), ("kill",), 0, "posix", Shard(), Summary())
-    test = search._create_plan_test(SearchBudget(runs=9), end=1, failed=[])
+    def make_next_run() -> bool:
+        proposal = next(source.upcoming())
+        source.take(proposal)
+        source.observe(proposal, run(proposal.plan))
+        return True
+
+    space = SearchSpace(run(TestPlan()), ("kill",))
+    [stage] = stages_for(space.baseline, space.kinds, space.file_system)
+    plans = RandomPlans(space, stage, long_ms=1000)
+    source = GeneratedPlans(plans, HypothesisOptions(settings(), "test"), Until(SearchBudget(runs=9), end=1))
+    test = source.create_test(make_next_run)
     schedule = (Fault(0, "kill", 1, ("a",)),)
     for _ in range(2):
         test(TestPlan(seed=1))

@@ -19,8 +19,8 @@ from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.fault_points import Attempt
 from tercet.sim.search.plan import TestPlan, read_plan, sorted_by_time
 from tercet.sim.search.point_coverage import PointCoverage
-from tercet.sim.search.point_search import _REQUIRED_RANKS_WITH_MEMBERS
 from tercet.sim.search.request_faults import has_missed_delivery
+from tercet.sim.search.request_search import _REQUIRED_RANKS_WITH_MEMBERS
 from tercet.sim.search.runs import SimulatedTest, SimulationResult, WorldConfig, run_test
 from tercet.sim.search.takeovers import Returns, has_returned
 

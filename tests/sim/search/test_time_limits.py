@@ -181,13 +181,13 @@ def test_stopped_run_that_never_ends_is_abandoned(monkeypatch: pytest.MonkeyPatc
 KILLED_SERVER = """
 from pathlib import Path
 import trio, tercet
-from tercet.sim.search import search
+from tercet.sim.search import failure_search
 
 def kill_server(run, failure, *args, **options):
     run.__self__.fork_server.close()
     return failure
 
-search.shrink = kill_server
+failure_search.shrink = kill_server
 
 async def write(world):
     await world.host("a").run(Path("file").write_text, "from the set-up")

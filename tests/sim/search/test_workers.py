@@ -21,11 +21,13 @@ import pytest
 from hypothesis import settings
 
 import tercet
-from tercet.sim.search.budget import Shard
 from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
+from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable
 from tercet.sim.search.variables import Variables, variable_checksums
 
 from tests.support.plugins.tiers import nightly
@@ -315,8 +317,9 @@ def test_search_predicts_most_of_its_plans(derandomize: bool) -> None:
     def expect(later_plans: Iterable[TestPlan]) -> None:
         predictions.append(list(islice(later_plans, 1)))
 
-    search = Search(run, run(TestPlan()), ("kill", "pause"), 0, "common", Shard(), Summary(), expect=expect)
-    search.run_with_hypothesis(settings(max_examples=80, database=None, derandomize=derandomize), "test")
+    space = SearchSpace(run(TestPlan()), ("kill", "pause"), file_system="common")
+    options = HypothesisOptions(settings(max_examples=80, database=None, derandomize=derandomize), "test")
+    Search(DefaultTable(space, Summary(), options), run, expect).find_failure()
     assert sum([plan] in predictions for plan in plans) > 0.85 * len(plans)
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from tercet.sim.search.plan import read_plan
 
+from tests.support.sim.search.invocations import invoke
+
 
 def finds(error: Any, match: str, *, faults_max: int) -> Callable[[Any], Callable[[], None]]:
     """Decorate a simulated test that must raise ``error``, shrunk to at most ``faults_max`` faults."""
@@ -22,7 +24,7 @@ def finds(error: Any, match: str, *, faults_max: int) -> Callable[[Any], Callabl
             plan = failure.value.__notes__[-1].partition("--tercet-replay '")[2].partition("'")[0]
             print(f"\n{test.__name__}: {str(failure.value)[:90]!r} with the plan {plan}")
             assert len(read_plan(plan).schedule) <= faults_max
-            test.tercet_simulation.replay_plan_text = plan
+            invoke(test, replay_plan_text=plan)
             with pytest.raises(failure.type, match=match or None):
                 test()
 
