@@ -91,3 +91,9 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Omit what each simulated test has covered, unless ``-v`` is given. It would bury the result."""
     if not _is_verbose:
         report.user_properties = [pair for pair in report.user_properties if pair[0] != "tercet summary"]
+
+
+@pytest.fixture
+def without_storms(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the searches of a test that is about their other runs make no storms."""
+    monkeypatch.setattr("tercet.sim.search.tables.plan_storms", lambda *_: iter(()))

@@ -202,6 +202,9 @@ def _require_faults_can_fire(result: SimulationResult) -> None:
     Such a fault has no effect, so a passing replay would wrongly suggest that the bug is fixed.
     """
     known_hosts = result.names
+    for host in () if result.plan.storm is None else result.plan.storm.servers:
+        if host not in known_hosts:
+            raise ValueError(f"storm: {unknown_name_message('host', host, known_hosts)}")
     for fault in result.plan.schedule:
         if isinstance(fault, Preemption):
             # A preemption starts at a line of code and not at a time, so only its host can be checked.

@@ -15,6 +15,9 @@ from .link_cuts import own_servers
 from .plan import TestPlan
 from .runs import SimulationResult
 
+#: The name of their source.
+STORMS: Final = "storms"
+
 
 class _RuleOdds(NamedTuple):
     """How often a storm has a kind of rule. In the remaining storms, the rule has a cue."""

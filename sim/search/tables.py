@@ -4,13 +4,16 @@ A table is a generator, because a step may get what the earlier ones have left o
 runs are made even beyond their allowance, and are then usually not charged to the budget.
 
 A whole search first aims at the links and quorums of the test's own servers. It then goes through its
-``stages``. Each has crashes, faults at requests, failing file calls, and random runs.
+``stages``. Each has crashes, faults at requests, failing file calls, and random runs. If the test has several
+servers, every second run is one of the ``storms``.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, islice
 from math import inf
 from random import Random
 from secrets import token_hex
@@ -30,6 +33,7 @@ from .runs import SimulationResult
 from .sources import PlanQueue, Source, Step
 from .space import SearchSpace
 from .stages import Stage, stages_for
+from .storms import STORMS, plan_storms
 from .summary import Summary
 from .takeovers import Returns
 
@@ -77,7 +81,7 @@ class Table(ABC):
 
     Args:
         summary: Receives the attempts that are planned, and those that were made.
-        rng: Chooses among the runs that aim at the test's own servers.
+        stream_for: Returns the random stream for a purpose. These choose the runs at the test's own servers.
         aims_at_requests: With False, the summary only lists the requests.
     """
 
@@ -86,7 +90,7 @@ class Table(ABC):
         space: SearchSpace,
         summary: Summary,
         budget: SearchBudget,
-        rng: Random,
+        stream_for: Callable[[str], Random],
         *,
         aims_at_requests: bool = True,
     ) -> None:
@@ -106,7 +110,9 @@ class Table(ABC):
         self.requests = RequestSearch(baseline, self.pool, space.shard)
         self.returns = Returns(pause_ms=self.lengths.long)
         self.points = PointSearch(baseline, self.lengths, space.shard, summary.points)
+        rng = stream_for("protocol")
         self.protocol = ProtocolSearch(baseline, space.kinds, self.lengths.long, rng, summary.protocol)
+        self._storms = plan_storms(baseline, space.kinds, self.lengths.long, stream_for(STORMS))
 
     @abstractmethod
     def steps(self) -> Iterator[Step]:
@@ -115,6 +121,13 @@ class Table(ABC):
     def runs_left(self) -> float:
         """Estimate the runs that ``steps`` has left. The number grows when a run reveals further requests."""
         return max(self.budget.expected_runs - self.budget.runs_made, 0)
+
+    def _alternate_with_storms(self, limit: Limit) -> None:
+        first = next(self._storms, None)
+        if first is not None:
+            self.alternating = Step(
+                PlanQueue(STORMS, chain([first], self._storms)), limit, adds_baselines=False
+            )
 
     def _protocol_steps(self, limit: Limit, seed_count: int | None = None) -> Iterator[Step]:
         link_cuts, baselines = self.protocol.plan(self.space.shard, seed_count)
@@ -152,9 +165,10 @@ class DefaultTable(Table):
         self, space: SearchSpace, summary: Summary, options: HypothesisOptions, seconds: float | None = None
     ) -> None:
         is_random = options.seed is None and not options.settings.derandomize
-        rng = stream(space.shard.number, "protocol", token_hex() if is_random else str(options.seed))
+        stream_for = partial(stream, space.shard.number, node=token_hex() if is_random else str(options.seed))
         max_examples = options.settings.max_examples
-        super().__init__(space, summary, _choose_budget(space, max_examples, seconds), rng)
+        super().__init__(space, summary, _choose_budget(space, max_examples, seconds), stream_for)
+        self._alternate_with_storms(Uncharged(self.budget) if seconds is None else Until(self.budget, 1))
         self._options = options
         self._has_time_limit = seconds is not None
         # Unless the user has set a budget, the search may exceed it to cover each line and request.
@@ -214,8 +228,10 @@ class SeedsTable(Table):
         self._has_seeds = bool(seeds)
         self._seeds = space.shard.share_of(list(seeds))
         self._seeds_left = len(self._seeds)
-        rng = stream(space.shard.number, "protocol", repr(list(seeds)))
-        super().__init__(space, summary, SearchBudget(runs=max(len(self._seeds), 1)), rng)
+        stream_for = partial(stream, space.shard.number, node=repr(list(seeds)))
+        super().__init__(space, summary, SearchBudget(runs=max(len(self._seeds), 1)), stream_for)
+        if seeds:
+            self._alternate_with_storms(Uncharged(self.budget))
         #: None until the stage that aims at requests has begun. Later stages may spend its rest.
         self._for_requests: Allowance | None = None
 
@@ -272,8 +288,8 @@ class ExampleTable(Table):
     ) -> None:
         self._seeds = seeds
         self._failing_plans = failing_plans
-        rng = stream(checksum, "protocol", repr(seeds))
-        super().__init__(space, summary, SearchBudget(runs=1), rng, aims_at_requests=False)
+        stream_for = partial(stream, checksum, node=repr(seeds))
+        super().__init__(space, summary, SearchBudget(runs=1), stream_for, aims_at_requests=False)
 
     def steps(self) -> Iterator[Step]:
         unlimited = Uncharged(self.budget)
@@ -283,6 +299,8 @@ class ExampleTable(Table):
         if self._seeds:
             yield Step(self.protocol.one_link_cut(), unlimited, adds_baselines=False)
             yield Step(self.protocol.one_at_quorum(), unlimited, adds_baselines=False)
+            storms = PlanQueue(STORMS, islice(self._storms, len(self._seeds)))
+            yield Step(storms, unlimited, adds_baselines=False)
 
 
 class _StageSteps:

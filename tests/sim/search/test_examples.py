@@ -114,6 +114,7 @@ def test_input_shrinks_with_the_failing_plan_which_is_stored_until_the_test_pass
 
 
 @pytest.mark.costly
+@pytest.mark.usefixtures("without_storms")
 def test_examples_get_link_cuts_and_the_last_report_has_the_messages() -> None:
     @FIXED
     @given(checks=st.integers(6, 7), _=st.integers())
@@ -131,6 +132,7 @@ def test_examples_get_link_cuts_and_the_last_report_has_the_messages() -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.usefixtures("without_storms")
 def test_each_example_gets_one_run_at_a_quorum() -> None:
     @settings(FIXED, max_examples=2)
     @given(_=st.booleans())

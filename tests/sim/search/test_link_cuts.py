@@ -25,6 +25,8 @@ from tercet.sim.search.tables import DefaultTable, SeedsTable, Table
 from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.udp_protocols import one_primary, rising_counter
 
+pytestmark = pytest.mark.usefixtures("without_storms")
+
 CONFIG = WorldConfig(members=0, clients=0, limit=60)
 LINKS = {("a", "monitor"), ("b", "monitor")}
 LONG_MS = 4000

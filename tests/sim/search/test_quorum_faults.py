@@ -31,6 +31,8 @@ from tests.support.sim.search.systems.on_asyncio import quorum_register_with_man
 from tests.support.sim.search.systems.on_threads import quorum_register_over_udp
 from tests.support.sim.search.udp_protocols import REPLICAS, one_primary, rising_counter
 
+pytestmark = pytest.mark.usefixtures("without_storms")
+
 CONFIG = WorldConfig(members=0, clients=0, limit=60)
 LONG_MS = 2000
 

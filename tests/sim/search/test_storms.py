@@ -9,18 +9,26 @@ from typing import Any
 
 import pytest
 import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import tercet
 from tercet.sim.faults.storm_plan import ACTIONS, StormPlan
 from tercet.sim.recording.timeline import FaultEvent
 from tercet.sim.search.plan import TestPlan, read_plan, sorted_by_time
+from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
+from tercet.sim.search.search import Search
 from tercet.sim.search.shrinking import shrink
+from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.storms import plan_storms
+from tercet.sim.search.summary import Summary
+from tercet.sim.search.tables import DefaultTable, ExampleTable, SeedsTable, Table
 from tercet.sim.testbed.world import SimTimeout
 
 from tests.support.sim.search.election import election
+from tests.support.sim.search.invocations import invoke
 from tests.support.sim.search.udp_protocols import rising_counter
 
 CONFIG = WorldConfig(members=0, clients=0, limit=60)
@@ -163,3 +171,65 @@ def test_storm_shrinks_to_the_faults_that_the_failure_needs() -> None:
     assert shrunk.plan.storm is None
     assert [fault.kind for fault in shrunk.plan.schedule] == ["moving-cut"] * 2
     assert run(str(shrunk.plan), terms_max=2).error is not None
+
+
+def table_for(mode: str, **changes: Any) -> Table:
+    space = SearchSpace(replace(baseline(), **changes), ("cut-link", "pause"))
+    if mode == "seeds":
+        return SeedsTable(space, Summary(), range(4))
+    if mode == "example":
+        return ExampleTable(space, Summary(), checksum=1, seeds=[1, 2], failing_plans=())
+    return DefaultTable(
+        space, Summary(), HypothesisOptions(settings(database=None, max_examples=4), "test", 1)
+    )
+
+
+def plans_of(table: Table) -> tuple[list[TestPlan], set[TestPlan]]:
+    """Return the plans of a search whose runs all pass, and those that it has announced to the workers."""
+    plans = []
+    expected: set[TestPlan] = set()
+
+    def pretend(plan: TestPlan) -> SimulationResult:
+        plans.append(plan)
+        return replace(baseline(), plan=plan)
+
+    Search(table, pretend, lambda later: expected.update(islice(later, 4))).find_failure()
+    return plans, expected
+
+
+@pytest.mark.parametrize("mode", ["default", "seeds"])
+def test_every_second_run_is_a_storm_and_the_others_stay_the_same(mode: str) -> None:
+    plans, expected = plans_of(table_for(mode))
+    assert all(plan.storm and plan in expected for plan in plans[1::2])
+    assert plans[::2] == plans_of(table_for(mode, cues=()))[0]
+    assert plans == plans_of(table_for(mode))[0]
+
+
+def test_example_gets_a_storm_for_each_seed() -> None:
+    plans, _ = plans_of(table_for("example"))
+    assert sum(plan.storm is not None for plan in plans) == 2
+
+
+@pytest.mark.costly
+def test_five_servers_get_storms_under_given() -> None:
+    kinds: set[str] = set()
+
+    @settings(database=None, derandomize=True)
+    @given(names=st.just("abcde"))
+    @tercet.simulate(faults="cut-link", longest_fault=2)
+    async def test(world: tercet.SimulatedWorld, names: str) -> None:
+        await election(world, names=names)
+        kinds.update(event.fault for event in world.timeline if isinstance(event, FaultEvent))
+
+    test()
+    assert "moving-cut" in kinds
+
+
+def test_replay_rejects_a_storm_with_an_unknown_server() -> None:
+    @tercet.simulate()
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await election(world, names="abd")
+
+    invoke(test, replay_plan_text=f"{HEAD}:drop=1")
+    with pytest.raises(ValueError, match=r"storm: .*'c'"):
+        test()
