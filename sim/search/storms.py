@@ -58,7 +58,8 @@ def plan_storms(
         long_ms: No fault lasts longer.
     """
     servers = tuple(sorted(own_servers(baseline)))
-    if len(servers) < 2:
+    # A service that keeps its state in a real database has no protocol of its own, and its runs are slow.
+    if len(servers) < 2 or baseline.servers:
         return
     planner = _Planner(baseline, servers, kinds, long_ms, rng)
     while planner.can_act:

@@ -80,9 +80,16 @@ def test_storms_use_only_allowed_kinds() -> None:
 
 
 @pytest.mark.parametrize(
-    "changes", [{"has_members": True}, {"serving_hosts": ("a",)}, {"cues": ()}, {"active_seconds": 0}]
+    "changes",
+    [
+        {"has_members": True},
+        {"servers": ("db",)},
+        {"serving_hosts": ("a",)},
+        {"cues": ()},
+        {"active_seconds": 0},
+    ],
 )
-def test_storms_need_two_active_servers_and_no_members(changes: dict[str, Any]) -> None:
+def test_storms_need_two_active_servers_and_no_members_or_real_servers(changes: dict[str, Any]) -> None:
     assert not storms(**changes)
 
 
