@@ -25,7 +25,7 @@ def stable_random(kernel: Kernel) -> Iterator[None]:
     kernel.entropy = StableStream(engine, "entropy", calling_host)
     kernel.io_choices = StableStream(engine, "io", calling_host)
     functions = _RandomFunctions(StableStream(engine, "global", calling_host))
-    draws = {"random": functions.random, "getrandbits": functions.getrandbits}
+    draws: dict[str, Any] = {"random": functions.random, "getrandbits": functions.getrandbits}
     # The other functions of the module, such as ``uniform``, call these two methods of its hidden generator.
     with patch.multiple(random._inst, **draws), patch.multiple(random, getstate=functions.getstate, **draws):
         yield
