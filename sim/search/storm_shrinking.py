@@ -26,6 +26,9 @@ Reproduce: TypeAlias = Callable[[TestPlan], SimulationResult | None]
 _FEW_FAULTS: Final = 4  # so few need no further storm
 _FURTHER_STORMS_MAX: Final = 120
 _RUNS_PER_FAILURE_MAX: Final = 80
+#: A long schedule is given up after this many passing runs in a row. Its faults depend on each other.
+_PASSES_IN_A_ROW_MAX: Final = 18
+_LONG_SCHEDULE_MIN: Final = 11  # faults
 _SEEDS: Final = 2**16
 
 
@@ -72,7 +75,7 @@ def _remove_faults(reproduce: Reproduce, failure: SimulationResult) -> Iterator[
         remaining = reduction.attempt(others)
         if remaining is not None:
             faults = remaining
-    # The latest come first, because their removal leaves most of the run as it was.
+    # ``faults`` has the latest first. Their removal leaves most of the run as it was.
     ddmin(faults, reduction.attempt)
     yield reduction.smallest
 
@@ -87,9 +90,12 @@ class _Reduction:
         self._reproduce = reproduce
         self._plan = plan
         self._tried: set[TestPlan] = set()
+        self._passes_in_a_row = 0
 
     def attempt(self, faults: Sequence[Fault], _removed: Sequence[Fault] = ()) -> list[Fault] | None:
         """If the test fails with these faults, return those that it may need, the latest first."""
+        if self._is_stuck():
+            return None
         result = self._run(faults)
         if result is None:
             return None
@@ -100,9 +106,16 @@ class _Reduction:
         self.smallest = result
         return list(reversed(result.plan.schedule))
 
+    def _is_stuck(self) -> bool:
+        if self._passes_in_a_row < _PASSES_IN_A_ROW_MAX:
+            return False
+        return len(self.smallest.plan.schedule) >= _LONG_SCHEDULE_MIN
+
     def _run(self, faults: Sequence[Fault]) -> SimulationResult | None:
         plan = replace(self._plan, schedule=sorted_by_time(faults))
         if plan in self._tried or len(self._tried) >= _RUNS_PER_FAILURE_MAX:
             return None
         self._tried.add(plan)
-        return self._reproduce(plan)
+        result = self._reproduce(plan)
+        self._passes_in_a_row = self._passes_in_a_row + 1 if result is None else 0
+        return result
