@@ -210,6 +210,8 @@ class Kernel(ThreadTable):
         self.is_observing = False
         #: By host, the ``SavedFiles`` with which its disk starts.
         self.saved_files: dict[str, Any] = {}
+        #: Called with each module that the run has imported for all functions and later runs.
+        self.on_import: Callable[[object], None] = lambda module: None
         #: Called right before a command starts.
         self.on_command: Callable[[], None] = lambda: None
         #: Returns whether the caller runs with the modules of a command.

@@ -88,6 +88,7 @@ def _load_module(spec: Any) -> object:
         # that it creates no owner. Otherwise their finalizers would end with the importing process.
         module = finalizers.load_module(spec)
         _patches().install_for_package(spec.name)
+        current_kernel().on_import(module)
     return module
 
 

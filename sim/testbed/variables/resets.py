@@ -16,7 +16,6 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
-from itertools import islice
 from traceback import walk_stack
 from types import CodeType, ModuleType
 from typing import Any
@@ -24,9 +23,9 @@ from typing import Any
 import trio
 
 from ...world.host import CURRENT_PROCESS, Process
-from ..own_code import is_own, is_own_globals
+from ..own_code import is_own
 from .contents import ABSENT, Contents, References
-from .uses import Owner, ProgramUses, TestUses, modules_of_test
+from .uses import Owner, ProgramUses, TestUses, modules_of_test, own_variables
 
 
 class _Namespace:
@@ -122,7 +121,6 @@ class VariableResets(trio.abc.Instrument):
         self._variables: dict[tuple[int, str], _Variable] = {}
         self._references: References | None = None  # of all followed variables; None until there is one
         self._running: Process | None = None  # since the last comparison
-        self._module_count = 0  # at that comparison
         #: The writers whose changes no crash has handled yet, as in ``_Variable.writers``.
         self._writers: dict[Process, Process | None] = {}
 
@@ -138,11 +136,22 @@ class VariableResets(trio.abc.Instrument):
         """Follow the variables of a function with its arguments, or of a state machine's class."""
         self._compare()
         self._uses.add(program, *args)
+        self._follow()
+
+    def add_module(self, module: object) -> None:
+        """Follow the variables of a module that has just been imported, if it is the user's."""
+        variables = own_variables(module)
+        if variables is not None:
+            self._compare(has_imported=True)
+            self._uses.add_module(variables)
+            self._follow()
+
+    def _follow(self) -> None:
+        """Look for changes of the known variables from now on."""
         if all(namespace.is_of_test for namespace in self._namespaces.values()):
             return
         if self._references is None:
             self._running = CURRENT_PROCESS.get(None)
-            self._module_count = len(sys.modules)
             trio.lowlevel.add_instrument(self)
         self._save_references()
 
@@ -183,16 +192,12 @@ class VariableResets(trio.abc.Instrument):
         if self._writers and process.alive:
             self._handle_crashes(process)
 
-    def _compare(self) -> None:
+    def _compare(self, *, has_imported: bool = False) -> None:
         """Attribute the changes since the last call to the process that has been running."""
-        module_count = self._module_count
-        self._module_count = len(sys.modules)
         process = self._running
         if process is None or self._references is None or not self._references.have_changed():
             return
         # A module that registers itself in another one is imported only once.
-        imported = islice(sys.modules.values(), module_count, None)
-        has_imported = any(is_own_globals(getattr(module, "__dict__", {})) for module in list(imported))
         is_permanent = has_imported or process.host.name == self._test_host
         self._add_new_variables()
         for variable in self._variables.values():

@@ -1,7 +1,7 @@
 """Find the variables that a program or the test can reach, by the names in their code.
 
 A name counts wherever it occurs, so the result may have too many variables. It lacks one that is reached
-only through a computed name, or in a module that has not been imported yet.
+only through a computed name.
 """
 
 from __future__ import annotations
@@ -59,6 +59,13 @@ class ProgramUses:
             self.entry_points.add(function.__code__)
         _search([program, *args], self._visit)
 
+    def add_module(self, variables: dict[str, Any]) -> None:
+        """Search all of a module that did not exist when the programs were searched."""
+        self._on_owner(variables)
+        for name in variables:
+            self._on_variable(variables, name)
+        _search([value for name, value in variables.items() if not name.startswith("__")], self._visit)
+
     def _visit(self, value: Any) -> Iterable[object]:
         """Report the variables that a value uses, and return further objects to search."""
         if type(value) is FunctionType and is_own_globals(value.__globals__):
@@ -77,12 +84,12 @@ class ProgramUses:
         self._searched.add((code, id(variables)))
         names = _all_names(code)
         # The function may import a module itself.
-        imported = (_own_variables(sys.modules.get(name)) for name in _module_names(names, variables))
+        imported = (own_variables(sys.modules.get(name)) for name in _module_names(names, variables))
         modules = [variables, *filter(None, imported)]
         for module in modules:
             self._on_owner(module)
             for name in filter(module.__contains__, names):
-                inner = _own_variables(module[name])
+                inner = own_variables(module[name])
                 if inner is None:
                     self._on_variable(module, name)
                     yield module[name]
@@ -161,7 +168,7 @@ class TestUses:
         if issubclass(type(value), type):
             for base in _own_bases(value):
                 self._add_owner(base)
-        elif (variables := _own_variables(value)) is not None:
+        elif (variables := own_variables(value)) is not None:
             self._add_owner(variables)
         elif id(value) not in self.parts and type(value) is not FunctionType:
             self.parts.update(Contents(value).parts)
@@ -243,7 +250,7 @@ def _own_bases(kind: type) -> list[type]:
     return [] if issubclass(kind, Enum) else list(filter(is_own_class, kind.__mro__))
 
 
-def _own_variables(value: object) -> dict[str, Any] | None:
+def own_variables(value: object) -> dict[str, Any] | None:
     """Return the globals of one of the user's modules, and None for any other value."""
     return vars(value) if type(value) is ModuleType and is_own_globals(vars(value)) else None
 

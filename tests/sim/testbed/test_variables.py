@@ -241,6 +241,20 @@ def test_module_that_registers_itself_during_a_run_stays_registered(define, tmp_
     assert run(reads_around_a_crash(module.serve)) == ([0, 1], set())
 
 
+def test_variable_of_a_module_that_the_run_imports_is_reset(define, tmp_path):
+    module = define("""
+        def write():
+            import late
+            late.write()
+        def read():
+            import late
+            return late.read()
+        """)
+    (tmp_path / "late.py").write_text(WITH_LIST)
+    test = reads_around_a_crash(module.serve)
+    assert [run(test), run(test)] == [([0, 0], set())] * 2
+
+
 def test_patches_of_the_run_are_no_changes(define, monkeypatch):
     module = define("from time import time; LIMIT = 1; write = lambda: time(); read = lambda: LIMIT")
     crash = reads_around_a_crash(module.serve)
