@@ -107,6 +107,12 @@ def test_argument_takes_bytes_but_no_text(kind: Any, wrap: Callable[[Any], Any],
         json_decoder_for(take, "value")(to_json(wrap("hello")))
 
 
+@pytest.mark.parametrize("kind", [bytes, bytes | None])
+def test_parameter_for_bytes_also_takes_no_text_that_is_not_base64(kind: Any) -> None:
+    with pytest.raises(TypeError, match="the str 'hello' where bytes is declared"):
+        encode_arguments(taking(kind), ["text", "hello"], {})
+
+
 @pytest.mark.parametrize("kind", [bytearray, memoryview])
 def test_other_binary_types_take_no_text(kind: type) -> None:
     with pytest.raises(TypeError, match="where bytes is declared"):
