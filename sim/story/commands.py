@@ -105,7 +105,7 @@ class Commands:
         *args: Any,
     ) -> Any:
         """Stand in for ``CallRunner._run_calls``, and note which calls the next commands belong to."""
-        self._running[runner._entry] = (calls, progress.outcomes[-1])
+        self._running[runner.entry] = (calls, progress.outcomes[-1])
         return original(runner, batch, progress, calls, *args)
 
     def _id_of(self, builder: EntryBuilder, call: Transaction) -> tuple[int, int] | None:
