@@ -368,4 +368,4 @@ async def test_task_gets_only_keys_of_its_declared_type(world: tercet.SimulatedW
         await until_keys(old)
     assert {task.key for task in old.started} == {7}
     assert {task.key for task in new.started} == {(Color.RED, 7)}
-    assert any("7 cannot be a key of Rekeyed.rows" in message for message in log)
+    assert any("the key of rows is int key for the sender, but tuple" in message for message in log)

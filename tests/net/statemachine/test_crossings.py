@@ -200,6 +200,11 @@ def test_added_enum_member_stops_no_crossing_and_a_renumbered_one_stops_each() -
     assert cross_all(member("A B C", "B"), member("C A B", "B")) == set()
 
 
+@pytest.mark.costly
+def test_added_enum_member_stops_each_value_that_uses_it() -> None:
+    assert cross_all(member("A B C", "C"), member("A B", "B")) == {"argument"}
+
+
 @st.composite
 def type_pairs(draw: st.DrawFn) -> tuple[Typed, Typed]:
     """Draw two types, which are mostly of one family, at the same place in another type."""
