@@ -10,7 +10,7 @@ and would keep objects such as sockets open.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import chain
@@ -196,11 +196,11 @@ class Snapshots:
                 return method
         return self._method_for_objects(kind)
 
-    def _method_for_objects(self, kind: type) -> Callable[[Any], Any]:
+    def _method_for_objects(self, kind: Any) -> Callable[[Any], Any]:
         is_own = is_own_class(kind)
         is_value = compares_by_value(kind) and not issubclass(kind, SimpleNamespace)
         # Only a plain, mutable object of the user's can be rebuilt from its attributes and is shown as them.
-        is_plain = is_own and not issubclass(kind, Hashable) and not _has_native_state(kind)
+        is_plain = is_own and kind.__hash__ is None and not _has_native_state(kind)
         if is_value and not is_plain:
             # The finalizer of a copy might release what the original still uses.
             return Opaque.of if hasattr(kind, "__del__") else self._once(self._take_reduced)
