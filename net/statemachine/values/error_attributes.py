@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
+from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -37,6 +38,23 @@ class _Declared(NamedTuple):
 _UNDECLARED: Final = _Declared(UNTYPED, msgspec.json.decode, is_fully_typed=False)
 
 
+def attributes_of(error: BaseException) -> dict[str, Any]:
+    """Return the attributes of an error, including those in slots, where attrs keeps them."""
+    state = object.__getstate__(error)  # a pair if any slot is set
+    slots = state[1] if isinstance(state, tuple) else {}
+    return vars(error) | slots
+
+
+def set_attributes(error: BaseException, attributes: Mapping[str, Any]) -> None:
+    """Give an error its attributes, even if it is frozen. This runs no property."""
+    for name, value in attributes.items():
+        slot = getattr(type(error), name, None)
+        if isinstance(slot, MemberDescriptorType):
+            slot.__set__(error, value)
+        else:
+            vars(error)[name] = value
+
+
 def describe_attributes(error: BaseException) -> dict[str, Shape]:
     """Return the type of each attribute of an error, and ``ANY`` for each further name that it declares.
 
@@ -46,7 +64,7 @@ def describe_attributes(error: BaseException) -> dict[str, Shape]:
     error_class: type = type(error)
     declared = _declared_types(error_class)
     shapes = dict.fromkeys(declared, ANY)
-    for name, value in vars(error).items():
+    for name, value in attributes_of(error).items():
         kind = declared.get(name, _UNDECLARED)
         data = to_json(value)
         try:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from decimal import Decimal
 from math import nan
 from typing import Any
 
+import attrs
 import msgspec
 import pytest
 
@@ -68,6 +70,14 @@ def test_attribute_that_is_not_plain_json_needs_an_annotation_also_in_a_unit_tes
 def test_annotation_does_not_excuse_another_value(kind: Any, value: Any) -> None:
     with pytest.raises(TypeError, match="the attribute value"):
         encode_rejection(error_of(declined(value=kind), value=value))
+
+
+@pytest.mark.parametrize("declare", [dataclass(slots=True), attrs.define, attrs.frozen])
+def test_attribute_in_a_slot_arrives(declare: Any) -> None:
+    kind = declare(declined(owed=Decimal))
+    received = receive(kind(owed=Decimal("1.10")), kind)
+    assert (type(received), received.owed) == (kind, Decimal("1.10"))
+    assert not hasattr(receive(kind.__new__(kind), kind), "owed")
 
 
 class Short(tercet.Rejected):
