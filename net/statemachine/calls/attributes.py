@@ -40,10 +40,8 @@ class OtherCaller(NamedTuple):
 BY_NAME: Final = OtherCaller({}, {}, NOTHING_LACKED)
 
 
-def decode_without_loss(
-    name: str, function: Function, caller: OtherCaller, arguments: str
-) -> msgspec.Struct | Failure:
-    """Decode the JSON arguments of the method ``name``, unless that would drop an argument or an attribute.
+def for_active_class(name: str, function: Function, caller: OtherCaller, arguments: str) -> str | Failure:
+    """Return JSON arguments as the method ``name`` must decode them, unless that would drop a value.
 
     Each argument reaches the parameter of its name. An unknown one that has the caller's default is removed,
     and so is such an attribute. May raise ``InvalidCall``.
@@ -53,7 +51,7 @@ def decode_without_loss(
         sent = msgspec.json.decode(arguments or "[]")
         values = _with_active_names(function, caller, sent)
         if values is None:
-            return function.decode_arguments(arguments)  # it explains invalid arguments
+            return arguments  # decoding explains why they are invalid
         # The arguments are compared as a record, whose attributes are the parameters.
         sender = Typed(Shape("record", dict(caller.parameters)))
         unknown = list(unknown_attributes("", values, sender, Typed(Shape("record", own))))
@@ -66,9 +64,9 @@ def decode_without_loss(
         return _failure_for(name, function, caller, lost, values)
     is_as_sent = values == sent or (isinstance(sent, list) and list(values) == list(own)[: len(values)])
     if is_as_sent and not unknown:
-        return function.decode_arguments(arguments)
+        return arguments
     remove_attributes(unknown)
-    return function.decode_arguments(to_json(values).decode())
+    return to_json(values).decode()
 
 
 def _with_active_names(function: Function, caller: OtherCaller, sent: Any) -> dict[str, Any] | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 import msgspec
@@ -17,6 +18,14 @@ from ..errors import Failure
 from ..values.arguments import by_name
 from ..values.call_types import Description
 from ..values.names import ANY, misreading, receiving_parameters
+from ..values.shape import Shape
+from ..values.unknown_attributes import (
+    Typed,
+    add_absent_attributes,
+    default_as_json,
+    remove_attributes,
+    unknown_attributes,
+)
 from .attributes import unavailable
 from .caller_types import description_of_caller
 from .requests import Calls
@@ -36,10 +45,15 @@ class Repeat:
         self._calls = calls
         self._first_digest = first_digest
 
-    def other_forms(self, arguments: str) -> list[bytes] | Failure:
+    @property
+    def has_first_types(self) -> bool:
+        """Whether the caller has the types with which the first call ran, or describes none."""
+        return not self._calls.version or self._calls.types_digest in (0, self._first_digest)
+
+    def forms(self, arguments: str) -> list[bytes] | Failure:
         """Return the canonical JSON of the same ``arguments`` in each form that the first call may have had.
 
-        That call may have passed them by name or by position, and with the names of either class.
+        That call may have passed them by name or by position, and may have come from another release.
         """
         function = self._active.methods.get(self._calls.method)
         caller = description_of_caller(function, self._calls)
@@ -50,19 +64,49 @@ class Repeat:
             caller = first if function is None else function.types.description
         forms: list[Any] = []
         # Invalid arguments have no other form, and so differ from those of the first call.
-        with suppress(msgspec.DecodeError, RecursionError, ValueError, LookupError):
+        with suppress(msgspec.DecodeError, RecursionError, ValueError, TypeError, LookupError):
             named = None if caller is None else by_name(msgspec.json.decode(arguments), list(caller.values))
             if caller is not None and named is not None:
-                forms += _forms(named, list(caller.values))
+                # If a parameter has moved, the same positional arguments are another request.
+                if first is None or not self._first_digest or not _has_moved_parameter(caller, first):
+                    forms += _forms(named, list(caller.values))
                 if first is not None:
-                    first_names = receiving_parameters(caller.values, first.values)
-                    forms += _forms({first_names[name]: named[name] for name in named}, list(first.values))
+                    for request in self._in_each_release(named, caller, first):
+                        forms += _forms(request, list(first.values))
         return [msgspec.json.encode(form, order="sorted") for form in forms]
+
+    def _in_each_release(
+        self, named: dict[str, Any], caller: Description, first: Description
+    ) -> Iterator[dict[str, Any]]:
+        """Yield a request as each release would make it, with the parameter names of the ``first`` class."""
+        first_names = receiving_parameters(caller.values, first.values)
+
+        def renamed(values: dict[str, Any]) -> dict[str, Any]:
+            return {first_names.get(name, name): value for name, value in values.items()}
+
+        yield renamed(named)
+        for release in self._active.active.descriptions_of(self._calls.method):
+            with suppress(ValueError):  # the names of that release are ambiguous
+                yield renamed(_without_added_defaults(named, caller, release))
+
+        # A newer caller also sends the defaults that this one lacks. Only the active class has those.
+        function = self._active.methods.get(self._calls.method)
+        if function is not None and function.types.digest == self._first_digest and not self.has_first_types:
+            parameters = function.types.description.values
+            request = deepcopy(renamed(named))
+            for name in request.keys() & parameters.keys():
+                add_absent_attributes(request[name], parameters[name])
+            yield request
+            yield request | {
+                name: default_as_json(shape.default)
+                for name, shape in parameters.items()
+                if name not in first_names.values() and shape.default is not None
+            }
 
     def outcome_of(self, result: bytes, version: int) -> bytes | Failure:
         """Return the stored ``result`` of a class with ``version``, unless the caller could misread it."""
         calls = self._calls
-        if not calls.version or calls.types_digest in (0, self._first_digest):
+        if self.has_first_types:
             return stored_result_for(self._active, calls, result, version, ANY)
         caller = description_of_caller(self._active.methods.get(calls.method), calls)
         assert caller is not None
@@ -86,6 +130,26 @@ class Repeat:
         # A record without a digest is older than every description, so the oldest one is the closest.
         matches = (known for known in descriptions if self._first_digest in (0, known.digest()))
         return next(matches, None)
+
+
+def _has_moved_parameter(caller: Description, first: Description) -> bool:
+    """Return whether two classes have a parameter at different positions. May raise ``ValueError``."""
+    own_order = list(caller.values)
+    first_order = list(first.values)
+    shared = receiving_parameters(caller.values, first.values)
+    return any(own_order.index(own) != first_order.index(other) for own, other in shared.items())
+
+
+def _without_added_defaults(named: dict[str, Any], caller: Description, other: Description) -> dict[str, Any]:
+    """Return a copy of arguments without the parameters and attributes that ``other`` lacks, if unused."""
+    other_names = receiving_parameters(caller.values, other.values)
+    sender = Typed(Shape("record", caller.values))
+    receiver = Typed(Shape("record", {own: other.values[name] for own, name in other_names.items()}))
+    request = deepcopy(named)
+    unknown = list(unknown_attributes("", request, sender, receiver))
+    if all(part.has_default(default_as_json) for part in unknown):
+        remove_attributes(unknown)
+    return request
 
 
 def _forms(named: dict[str, Any], parameters: list[str]) -> Iterator[Any]:

@@ -10,13 +10,15 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
 from .codec import encode
+from .models import single_valued_fields
 from .parts import fill_defaults, parts_of
-from .records import record_of
+from .records import Record, record_of
 from .shape import Shape
 from .unknown_attributes import Typed, absent_attributes
 
@@ -66,7 +68,7 @@ def lacked_by_timer(
     """
     missing: dict[Attribute, Shape] = {}
     for name, shape in parameters.items():
-        for record, key in absent_attributes(arguments.get(name), Typed(shape)):
+        for _data, record, key in absent_attributes(arguments.get(name), Typed(shape)):
             missing[_attributes_of(record)[key]] = record.parts[key]
     if not missing and not inherited:
         return NOTHING_LACKED
@@ -172,12 +174,26 @@ class Filled:
         record = record_of(type(value))
         if record is not None:
             for name in dict.fromkeys(missing.name for missing in self._lacked.missing):
-                attribute = Attribute(name, tuple(sorted(record.names)))
-                if name in record.names and attribute not in self._lacked.known:
-                    yield attribute, getattr(value, name, None), value
+                if name in record.names:
+                    attribute = self._described_attribute(name, record)
+                    if attribute not in self._lacked.known:
+                        yield attribute, getattr(value, name, None), value
         elif isinstance(value, dict):  # it may be a ``TypedDict``, which omits an attribute without a value
             for attribute in self._lacked.without_default:
                 if value.keys() <= set(attribute.of_record):
                     yield attribute, value.get(attribute.name, UNSET), value
         for part in parts:
             yield from self._occurrences(part)
+
+    def _described_attribute(self, name: str, record: Record) -> Attribute:
+        """Return an attribute of a class as the shapes of the parameters identify it, if they have it."""
+        attributes = [Attribute(name, names) for names in _names_in_shapes(record)]
+        described = (one for one in attributes if one in self._lacked.missing or one in self._lacked.known)
+        return next(described, attributes[0])
+
+
+@lru_cache(1024)
+def _names_in_shapes(record: Record) -> list[tuple[str, ...]]:
+    """Return the attributes that a shape of a class may list. In a union, one has become the tag."""
+    tags = [None, *single_valued_fields(record)]
+    return [tuple(sorted(name for name in record.names if name != tag)) for tag in tags]

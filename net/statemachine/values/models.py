@@ -227,7 +227,7 @@ class _WireTypes:
             return self._generated_structs[annotation, tag_field]
         # msgspec stores the discriminator as the tag of the Struct, so it must not also be a field.
         fields = [field for field in record.fields_with(get_args(annotation)) if field.name != tag_field]
-        tag = {} if tag_field is None else {tag_field: _single_valued_fields(record)[tag_field]}
+        tag = {} if tag_field is None else {tag_field: single_valued_fields(record)[tag_field]}
         struct = self._define_untyped_struct(record, fields, tag)
 
         # Register the Struct before deriving the types of its fields, which may refer to this very class.
@@ -366,7 +366,7 @@ def _with_unset_default(field: RecordField, model: Record) -> RecordField:
     return RecordField(field.name, field.type, default=msgspec.UNSET)
 
 
-def _single_valued_fields(model: Record) -> dict[str, Any]:
+def single_valued_fields(model: Record) -> dict[str, Any]:
     """Return the fields of a model that allow one value, with that value."""
     return {field.name: get_args(field.type)[0] for field in model.fields if _is_single_literal(field.type)}
 
@@ -376,7 +376,7 @@ def tag_enum(cls: Any, tag_field: str) -> type[Enum] | None:
     record = record_of(cls)
     if record is None or not record.is_model:
         return None
-    tag = _single_valued_fields(record)[tag_field]
+    tag = single_valued_fields(record)[tag_field]
     return type(tag) if isinstance(tag, Enum) else None
 
 
@@ -387,7 +387,7 @@ def _find_discriminator(models: list[Record]) -> str | None:
     """
     if len(models) < 2:
         return None
-    single_values_by_model = [_single_valued_fields(model) for model in models]
+    single_values_by_model = [single_valued_fields(model) for model in models]
     # Look for a field that every model has, each with a different single allowed value.
     for name in single_values_by_model[0]:
         distinct_values = {

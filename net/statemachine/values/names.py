@@ -6,6 +6,7 @@ the value that an attribute has moved, or that an enum was renumbered. ``misread
 - In each place, one side may have more attributes or alternatives than the other. If each side has one that
   the other lacks, that looks like a rename.
 - What both sides have must have the same type, and in an array the same position.
+- An attribute that is omitted if it has its default keeps that default.
 - An enum member keeps its value, and a number keeps one of its names.
 
 What only the sender has stops only a value that uses it. Decoding fails for an enum member or an alternative,
@@ -17,7 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from .shape import TABLE, Shape
+from msgspec.structs import replace
+
+from .shape import TABLE, UNION, Shape
 
 #: A part of a type that a program has not described. It is not compared.
 ANY: Final = Shape("any")
@@ -71,11 +74,27 @@ def _shared_types(path: str, writer: Shape, reader: Shape) -> Iterator[tuple[str
     is_converted = any(alternative.conversions for alternative in reader.alternatives())
     if is_converted or ANY.kind in (writer.kind, reader.kind):
         return
+    writer = _with_tags_of(reader, writer)
+    reader = _with_tags_of(writer, reader)
     yield path, writer, reader
     for sent, read in _shared_alternatives(writer, reader):
         for key, part in sent.parts.items():
             if key in read.parts and sent.kind != "enum":  # the parts of an enum are its values
                 yield from _shared_types(f"{path}.{sent.part_name(key)}", part, read.parts[key])
+
+
+def _with_tags_of(other: Shape, shape: Shape) -> Shape:
+    """Return ``shape``, in which a constant attribute has become a tag if ``other`` has that tag.
+
+    A Pydantic model's ``kind: Literal["card"]`` is an attribute in ``Card``, but a tag in ``Card | Cash``.
+    """
+    if shape.kind == UNION:
+        return replace(shape, parts={key: _with_tags_of(other, part) for key, part in shape.parts.items()})
+    for name, value in (alternative.tag for alternative in other.alternatives() if alternative.tag):
+        if list(shape.parts.get(name, ANY).parts) == [repr(value)]:
+            parts = {key: part for key, part in shape.parts.items() if key != name}
+            return replace(shape, parts=parts, tag=(name, value))
+    return shape
 
 
 def _shared_alternatives(writer: Shape, reader: Shape) -> list[tuple[Shape, Shape]]:
@@ -135,7 +154,8 @@ def _meanings(shape: Shape) -> list[str]:
     if shape.is_recursive_reference:
         return [f"enclosing record {shape.levels}"]
     if shape.kind != "enum":
-        return [_MEANINGS.get(shape.kind, shape.kind)]
+        kind, _, _constraints = shape.kind.partition("(")  # a client of 0.2 describes those too
+        return [_MEANINGS.get(kind, kind)]
     if shape.flag_bits:
         return ["flag"]
     if shape.members:
@@ -158,6 +178,12 @@ def _attribute_problem(sent: Shape, read: Shape) -> str:
     for key in only_read:
         if not read.parts[key].is_optional:
             return f"lacks {read.part_name(key)}, which the receiver requires: give that attribute a default"
+    for key, part in sent.parts.items():
+        if part.omitted and read.parts.get(key, part).omitted not in (None, part.omitted):
+            return (
+                f"omits {sent.part_name(key)} if it has its default, but the receiver has another default: "
+                "remove omit_defaults one release before you change a default"
+            )
     return ""
 
 

@@ -8,6 +8,7 @@ If a record is stored as an array, the keys of its ``parts`` have the form "POSI
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import KEEP, Enum, Flag
 from typing import Any, Final, TypeAlias, get_origin
 
@@ -18,6 +19,7 @@ from msgspec.structs import asdict, replace
 from .codec import encode, preserve_offsets
 from .models import tag_enum, wire_type_info
 from .parts import fill_defaults
+from .records import record_of
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
@@ -59,6 +61,7 @@ _ARRAY_32: Final = 0xDD
 _MAP_16: Final = 0xDE
 _MAP_32: Final = 0xDF
 
+_encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic").encode
 _decode_untyped: Final = msgspec.msgpack.Decoder().decode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -81,6 +84,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     is_optional: bool = False  # stored values may lack it
     attribute: str = ""  # its name in Python, if it is stored under another one
     former_names: tuple[str, ...] = ()  # of a renamed parameter
+    omitted: bytes | None = None  # with ``omit_defaults``: the value that is not sent, encoded; b"": none
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
@@ -267,11 +271,14 @@ class _ShapeBuilder(msgspec.Struct):
             outer_records: That description and those of the enclosing records, to detect a recursive type.
         """
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
+        record = record_of(getattr(info, "cls", None))
         parts = {}
         for position, field in enumerate(info.fields):
             stored_name = field.encode_name
             key = f"{position}:{stored_name}" if is_array else stored_name
             parts[key] = self._attribute_shape(field, outer_records)
+            if record is not None and record.omits_defaults:
+                parts[key] = replace(parts[key], omitted=_omitted_value(field))
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
         # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
@@ -361,6 +368,14 @@ def _encoded_default(field: types.Field) -> bytes | None:
     """Return the default of an attribute in msgpack; None if it has none. This may call its factory."""
     has_factory = field.default_factory is not msgspec.NODEFAULT
     return encode_default(field.name, field.default_factory() if has_factory else field.default)
+
+
+def _omitted_value(field: types.Field) -> bytes:
+    """Return ``Shape.omitted``. Of the defaults from factories, msgspec omits only an empty collection."""
+    is_empty = field.default_factory in (list, set, dict)
+    with suppress(TypeError):  # there is no default, or only an invalid one
+        return _encode_sorted(field.default_factory() if is_empty else field.default)
+    return b""
 
 
 def encode_default(name: str, value: Any) -> bytes | None:

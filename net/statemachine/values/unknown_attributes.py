@@ -118,8 +118,8 @@ def without_unknown_attributes(data: Any, receiver: Shape) -> Any:
     return data
 
 
-def absent_attributes(data: Any, receiver: Typed) -> Iterator[tuple[Shape, str]]:
-    """Yield each record in plain ``data`` that omits an attribute with a default, and its key."""
+def absent_attributes(data: Any, receiver: Typed) -> Iterator[tuple[Any, Shape, str]]:
+    """Yield each record in plain ``data`` that omits an attribute with a default, its shape, and that key."""
     if not isinstance(data, dict | list):
         return
     receiver = receiver.resolve(data)
@@ -128,10 +128,20 @@ def absent_attributes(data: Any, receiver: Typed) -> Iterator[tuple[Shape, str]]
         present = set(map(receiver.part_key, items))
         for key, part in receiver.shape.parts.items():
             if key not in present and part.default is not None:
-                yield receiver.shape, key
+                yield data, receiver.shape, key
     for place, item in items.items():
         if isinstance(item, dict | list):
             yield from absent_attributes(item, receiver.part(place) or Typed(ANY))
+
+
+def add_absent_attributes(data: Any, receiver: Shape) -> None:
+    """Give the records in plain JSON ``data`` the default of each attribute that they omit."""
+    for record, shape, key in list(absent_attributes(data, Typed(receiver))):
+        default = default_as_json(shape.parts[key].default or b"")
+        if isinstance(record, list):
+            record.append(default)
+        else:
+            record[key] = default
 
 
 def _is_equal(typed: Typed, value: Any, default: Any, read_default: Callable[[bytes], Any]) -> bool:

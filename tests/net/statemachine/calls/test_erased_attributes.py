@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import make_dataclass
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
+import pydantic
 import pytest
 
 import tercet
@@ -143,3 +144,35 @@ def test_timer_lacks_a_newer_attribute_of_an_array() -> None:
     deploy(harness, new)
     typed_call(harness, new.put, "a", Long(True, "ann"))
     assert fire(harness) == 1
+
+
+def tagged(tag: Any, **attributes: Any) -> Any:
+    return pydantic.create_model("Flag", kind=(Literal[tag], tag), is_on=(bool, ...), **attributes)
+
+
+@pytest.mark.parametrize("method", ["put", "later"])
+@pytest.mark.parametrize("is_old_alone", [False, True])
+def test_model_in_a_union_erases_no_attribute(method: str, is_old_alone: bool) -> None:
+    old, new = tagged("flag"), tagged("flag", users=(str, ""))
+    other = tagged("other", users=(str, ""), note=(str, ""))
+    machine = flags(new | other)
+    caller = flags(old if is_old_alone else old | other)
+    harness = Harness(machine)
+    typed_call(harness, machine.put, "a", new(is_on=True, users="ann"))
+    outcome = typed_call(harness, getattr(caller, method), "a", old(is_on=False))
+    if method == "later":
+        assert fire(harness) == 1
+    else:
+        assert "would erase the attribute users" in outcome.message
+    assert read(harness)["a"]["users"] == "ann"
+    assert typed_call(harness, caller.put, "b", old(is_on=False)) is None
+
+
+def test_model_in_a_union_may_reset_an_attribute_that_only_another_model_lacks() -> None:
+    old, new = tagged("flag"), tagged("flag", users=(str, ""))
+    other = tagged("other", users=(str, ""), note=(str, ""))
+    machine = flags(list[new | other])  # type: ignore[valid-type]
+    harness = Harness(machine)
+    typed_call(harness, machine.put, "a", [other(is_on=True, users="ann")])
+    caller = flags(list[old | other])  # type: ignore[valid-type]
+    assert typed_call(harness, caller.put, "a", [other(is_on=True), old(is_on=True)]) is None

@@ -22,10 +22,16 @@ from tests.support.net.statemachine.releases import Cents, Euros, conversion, de
 CALLS: list[dict[str, Any]] = []
 
 
-def shop(parameters: str, formerly: dict[str, str] | None = None, version: int = 1, **members: Any) -> Any:
+def shop(
+    parameters: str,
+    formerly: dict[str, str] | None = None,
+    version: int = 1,
+    kind: Any = None,
+    **members: Any,
+) -> Any:
     """Return a class whose command ``buy`` records its arguments, and returns how many calls have run."""
     source = f"def buy(self, {parameters}) -> int:\n CALLS.append(locals())\n return len(CALLS)"
-    names: dict[str, Any] = {"CALLS": CALLS, "Euros": Euros, "Cents": Cents}
+    names: dict[str, Any] = {"CALLS": CALLS, "Euros": Euros, "Cents": Cents, "Kind": kind}
     exec(source, names)
     return release({}, version, buy=tercet.command(formerly=formerly or {})(names["buy"]), **members)
 
@@ -148,6 +154,38 @@ def test_repeat_may_come_in_the_other_form_and_from_another_release(active: Any,
             typed_call(harness, method, "tea", idempotency_key="a", **named).cause
             == rpc.CallFailure.KEY_REUSED
         )
+
+
+Item = make_dataclass("Item", [("name", str)])
+NotedItem = make_dataclass("Item", [("name", str), ("note", str, "")])
+#: Two releases, one request as each of them makes it, and another request of the second release.
+REQUESTS: dict[str, tuple[Any, Any, list[Any], list[Any], list[Any]]] = {
+    "inserted": (OLD, INSERTED, ["tea", 5], ["tea", 0, 5], ["tea", 5, 1]),
+    "moved": (shop("a: int, b: int"), shop("b: int, a: int"), [1, 2], [2, 1], [1, 2]),
+    "renamed": (OLD, RENAMED, ["tea", 5], ["tea", 5], ["tea", 6]),
+    "attribute": (
+        shop("item: Kind", kind=Item), shop("item: Kind", kind=NotedItem),
+        [Item("tea")], [NotedItem("tea")], [NotedItem("tea", "hot")],
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("change", REQUESTS)
+@pytest.mark.parametrize("is_new_active", [False, True])
+@pytest.mark.parametrize("is_new_first", [False, True])
+def test_either_release_may_repeat_a_call_of_the_other_during_a_rollout(
+    change: str, is_new_active: bool, is_new_first: bool
+) -> None:
+    old, new, old_arguments, new_arguments, other_arguments = REQUESTS[change]
+    harness = Harness(old)
+    deploy(harness, new if is_new_active else old)
+    calls = [(old, old_arguments), (new, new_arguments)]
+    if is_new_first:
+        calls.reverse()
+    outcomes = [typed_call(harness, own.buy, *values, idempotency_key="a") for own, values in calls * 2]
+    assert outcomes == [len(CALLS)] * 4
+    other = typed_call(harness, new.buy, *other_arguments, idempotency_key="a")
+    assert other.cause == rpc.CallFailure.KEY_REUSED
 
 
 @pytest.mark.parametrize(

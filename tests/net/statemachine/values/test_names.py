@@ -10,6 +10,7 @@ from itertools import chain, product
 from typing import Any, Literal, NamedTuple
 
 import msgspec
+import pydantic
 import pytest
 from msgspec.structs import replace
 
@@ -51,6 +52,11 @@ def record(*fields: Any) -> Any:
     return make_dataclass("Record", fields)
 
 
+def sparse(default: Any, kind: Any = int) -> Any:
+    """Return a class whose encoding omits a price that has its default."""
+    return msgspec.defstruct("Record", [("price", kind, default)], omit_defaults=True)
+
+
 class Tree(msgspec.Struct):
     children: list[Tree]
 
@@ -68,13 +74,26 @@ class Cash(msgspec.Struct, tag=True):
     pass
 
 
+def model(kind: Any, *names: str) -> Any:
+    """Return a Pydantic model. In a union, its attribute ``kind`` is a tag."""
+    attributes: dict[str, Any] = {"kind": (kind, ...)} | dict.fromkeys(names, (int, 0))
+    return pydantic.create_model("Payment", **attributes)
+
+
+CARD = model(Literal["card"], "cents")
+PAYMENT = CARD | model(Literal["cash"])
+
+
 @pytest.mark.parametrize(("first", "second"), [
+    (CARD, PAYMENT), (CARD | None, PAYMENT | None),
     (int, float), (list[int], tuple[int, ...]), (set[int], frozenset[int]), (str, enum("A", StrEnum)),
     (int, Literal[1]), (Literal[1, "a"], int | str), (int, int | None), (Card, Card | Cash), (Tree, Labelled),
     (record(("a", int)), record(("a", int), ("b", bytes, b""))),
     (enum("A B", IntEnum), enum("A B C")), (enum("A B"), enum({"A": 1, "C": 2, "B": 2})),
     (enum({"A": "a"}), enum({"B": "a"})),
     (Any, None), (Any, dict[str, list[int | str]]), (Any, record(("a", Literal["x"]))), (object, Tree),
+    (sparse(5), sparse(5)), (sparse(5), record(("price", int, 5))), (sparse([], list), sparse([], list)),
+    (sparse(msgspec.field(default_factory=int)), sparse(msgspec.field(default_factory=lambda: 5))),
 ])  # fmt: skip
 def test_safe_difference_is_accepted_in_both_directions(first: Any, second: Any) -> None:
     assert problem(first, second) == problem(second, first) == ""
@@ -85,6 +104,10 @@ def test_safe_difference_is_accepted_in_both_directions(first: Any, second: Any)
     (int | None, int | str, "is number or none for the sender"),
     (Decimal | int, Decimal, "is decimal or number"),
     (Card, Cash, "is record with type='Card'"),
+    (model(Literal["card"], "euros"), PAYMENT, "has euros for the sender, but cents for"),
+    (model(Literal["gift"]), PAYMENT, "is record for"),
+    (model(Literal["card", "cash"]), PAYMENT, "is record for"),
+    (record(("cents", int)), PAYMENT, "is record for"),
     (Any, dict[int, int], "is untyped"),
     (list[bytes], Any, "but untyped"),
     (record(("price", int, 0)), record(("cents", int, 0)), "has price for the sender, but cents for"),
@@ -93,6 +116,8 @@ def test_safe_difference_is_accepted_in_both_directions(first: Any, second: Any)
     (list[record(("a", enum("A B")))], list[record(("a", enum("B A")))], "value.item.a has A = 1 for"),
     (enum("NEW CANCELLED"), enum("NEW REFUNDED"), "CANCELLED = 2 for the sender, but REFUNDED = 2"),
     (enum({"A": "a", "B": "b"}), enum({"A": "b", "B": "a"}), "A = 'a' for the sender, but A = 'b'"),
+    (sparse(500), sparse(0), "omits price if it has its default, but the receiver has another default"),
+    (sparse([], list), sparse(msgspec.field(default_factory=lambda: [1]), list), "omits price"),
 ])  # fmt: skip
 def test_unsafe_difference_is_named(writer: Any, reader: Any, text: str) -> None:
     assert text in problem(writer, reader)
@@ -108,6 +133,10 @@ def test_undescribed_or_converted_part_is_not_compared() -> None:
     assert not misreading("value", ANY, Shape("bytes")) and not misreading("value", Shape("bytes"), ANY)
     converted = replace(shape_of(record(("cents", int))), conversions={2: "to_cents"})
     assert not misreading("value", shape_of(record(("euros", int))), converted)
+
+
+def test_constraint_in_the_result_of_a_client_of_0_2_is_not_compared() -> None:
+    assert not misreading("value", Shape("list"), Shape("list(max_length=3)"))
 
 
 def parameters(**former_names: str) -> dict[str, Shape]:
