@@ -28,6 +28,7 @@ _QUOTED: Final = re.compile(r"""(?<!\w)(["'])(?:\\.|(?!\1).)*+\1?""", re.DOTALL)
 _PASSWORD_START: Final = re.compile(r":(?!//)|(?<!http)(?<!https)(?<!unix)(?<!unixs):", re.IGNORECASE)
 #: This also matches a member's ``name=url``. The path of a socket may have both a colon and an "@".
 _SOCKET_FILE: Final = re.compile(r"([^=:]*=)?unixs?:/.*", re.IGNORECASE)
+_HOST_AFTER_USER: Final = re.compile(r"@[^/]*:\d+/?$")
 
 
 def split_list(*texts: str) -> tuple[str, ...]:
@@ -55,11 +56,17 @@ def split_addresses(*texts: str) -> tuple[str, ...]:
     Valid items prove nothing: ``u:a@b:1,x:y@h:1`` may be one address with the password ``a@b:1,x:y``.
     """
     items = split_list(*texts)
-    last = max((n for n, item in enumerate(items) if "@" in item and not _SOCKET_FILE.match(item)), default=0)
+    last = max((n for n, item in enumerate(items) if _may_end_password(item)), default=0)
     if any(map(_PASSWORD_START.search, items[:last])):
         shown = displayable(repr(",".join(items)))
         raise ValueError(f"invalid addresses {shown}: pass the user and the password as separate settings")
     return items
+
+
+def _may_end_password(item: str) -> bool:
+    if _SOCKET_FILE.match(item):  # or the second half of ``u:12,unix:/y@h:1``
+        return bool(_HOST_AFTER_USER.search(item))
+    return "@" in item
 
 
 def has_password(address: str) -> bool:

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from tercet.net.common.user_files import STANDARD_INPUT_PATH
+from tercet.net.common.user_input import mask_secrets
 from tercet.net.real.part_file import is_pipe_or_device
 from tercet.net.real.pipes import DASH, messages_apart_from
 
@@ -74,7 +75,13 @@ class InputPath(click.Path):
         super().__init__(path_type=Path)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        return _STANDARD_INPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
+        if value == DASH:
+            return _STANDARD_INPUT
+        path = Path(os.fsdecode(super().convert(value, param, ctx)))
+        # Every result would show it. A file that exists may be named after its hash.
+        if mask_secrets(str(path)) == "***" and not os.path.exists(path):
+            self.fail("no such file, and its name looks like a secret: ***", param, ctx)
+        return path
 
 
 class OutputFile(click.Path):

@@ -36,6 +36,8 @@ MIDDLES = (
     ",http://",
     "@x:1,x:",
     "@x:1,http://x:",
+    ",unix:/",
+    ",a=unix:///",
 )
 
 
@@ -121,6 +123,7 @@ def test_password_without_quotes_is_not_shown_as_a_command(
     "text",
     [
         "h:1,i:2", "h,u:p@i:2", "u:p@h:1,i:2", "a=HTTP://h,b=https://user@i:2", "h:1,unix:///run/user@1/socket",
+        "h:1,unix:///run/tercet@a.socket", "h:1,unix:///run/user@1/socket:2",
     ],
 )  # fmt: skip
 def test_list_of_whole_addresses_is_split(text: str) -> None:
@@ -128,7 +131,8 @@ def test_list_of_whole_addresses_is_split(text: str) -> None:
 
 
 def test_user_whose_name_starts_like_a_scheme_is_removed() -> None:
-    assert read_endpoints("unixadmin:p@h:1", "unix://a@b:0") == ("h:1", "unix://a@b:0")
+    assert read_endpoints("unixadmin:p@h:1") == ("h:1",)
+    assert read_endpoints("unix://a@b:0") == ("unix://a@b:0",)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +149,8 @@ def test_message_keeps_what_is_no_password(message: str, shown: str) -> None:
 
 @pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
 def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.CaptureFixture[str]) -> None:
-    for line in ("secret {}", "secret http://u:{}qq@h:1", "gateway start --retry-delay={}"):
+    files = ("check {}", "check --json {}", "trace show {}")
+    for line in ("secret {}", "secret http://u:{}qq@h:1", "gateway start --retry-delay={}", *files):
         with pytest.raises(SystemExit):
             _run(line.format(secret).split())
         assert "***" in (shown := capfd.readouterr().err)
