@@ -66,8 +66,13 @@ def write_output(path: str | os.PathLike[str], data: bytes) -> None:
     if is_standard_output(path) or is_pipe_or_device(path):
         with _open_stream(path) as stream:
             stream.write(data)
-    else:
+        return
+    try:
         write_exclusively(path, data)
+    except BlockingIOError:
+        # Under ``flock FILE tercet ...``, this wait never ends.
+        print(f"waiting for another process to unlock {path}", file=sys.stderr, flush=True)
+        write_exclusively(path, data, wait=True)
 
 
 def _open_stream(path: str) -> BinaryIO:

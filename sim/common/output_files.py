@@ -98,8 +98,10 @@ class OutputFile(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Return the path, or fail if the file cannot be created or must not be replaced."""
         path = _STANDARD_OUTPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
+        if str(path) == DASH:  # ``Path`` has dropped the directory of "./-"
+            path = path.absolute()
         if ctx is not None:
-            ctx.with_resource(messages_apart_from(str(path.absolute())))
+            ctx.with_resource(messages_apart_from(str(path)))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
             missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)

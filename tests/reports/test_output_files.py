@@ -101,7 +101,21 @@ def test_dash_appends_to_the_file_behind_standard_output(capfd: pytest.CaptureFi
     assert capfd.readouterr().out.startswith("earlier\n<svg ")
 
 
-def test_second_writer_of_a_file_waits_and_then_replaces_all_of_it() -> None:
+def test_file_named_dash_is_written_if_the_argument_has_a_directory() -> None:
+    assert CliRunner().invoke(trace, ["export", "run.trace", "--svg", "-o", "./-"]).exit_code == 0
+    assert Path("-").read_text().startswith("<svg ")
+
+
+def test_input_named_like_a_secret_is_read_if_it_exists() -> None:
+    name = "3f9a7c1e" * 8
+    assert f"{name}.trace: No such file" in CliRunner().invoke(trace, ["show", f"{name}.trace"]).stderr
+    os.rename("run.trace", name)
+    assert CliRunner().invoke(trace, ["show", name]).exit_code == 0
+
+
+def test_second_writer_of_a_file_says_that_it_waits_and_then_replaces_all_of_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     def is_waiting() -> bool:
         locks = Path("/proc/locks").read_text().splitlines()
         return any("->" in lock and f":{os.stat('page').st_ino} " in lock for lock in locks)
@@ -114,6 +128,8 @@ def test_second_writer_of_a_file_waits_and_then_replaces_all_of_it() -> None:
         first.write(b"page")
         assert Path("page").read_bytes() == b"the first page"
     assert Path("page").read_bytes() == b"second"
+    write_output("page", b"third")
+    assert capsys.readouterr().err == "waiting for another process to unlock page\n"
 
 
 @pytest.mark.parametrize("has_reader", [True, False])
