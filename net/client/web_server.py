@@ -40,18 +40,17 @@ class WebServer(NamedTuple):
     may_retry_start: bool = True
 
 
-def find_server(loop: Any, task_frames: Iterable[FrameType] = ()) -> WebServer | None:
-    """Return the server whose lifespan has called this; None if there is none, or no way to end it.
+def find_server(loop: Any, task_frames: Iterable[FrameType]) -> WebServer | None:
+    """Return the server whose lifespan a task runs; None if there is none, or no way to end it.
 
     Args:
         loop: The running asyncio loop; None on Trio.
-        task_frames: Those of a suspended task, to find the server of that task instead.
+        task_frames: Those of the task, which belongs to that loop.
     """
-    frames = [*task_frames, *(frame for frame, _ in walk_stack(sys._getframe()))]
-    lifespan = next(filter(_is_lifespan, frames), None)
+    lifespan = next(filter(_is_lifespan, task_frames), None)
     if lifespan is None:
         return None
-    callers = [frame for frame in frames if not frame.f_code.co_flags & CO_COROUTINE]
+    callers = [frame for frame, _ in walk_stack(sys._getframe()) if not frame.f_code.co_flags & CO_COROUTINE]
     packages = set(map(_package_of, callers))
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread and packages.isdisjoint(_TEST_RUNNERS):
@@ -98,6 +97,18 @@ def awaited_frames(coroutine: object) -> Iterator[FrameType]:
     while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
         yield coroutine.cr_frame
         coroutine = coroutine.cr_await
+
+
+def running_frames(coroutine: object) -> Iterator[FrameType]:
+    """Yield the frames of the current task, which runs ``coroutine``.
+
+    Those below may be another task's: a lifespan may start an eager task, call ``trio.run``, or fork.
+    """
+    outermost = getattr(coroutine, "cr_frame", None)
+    for frame, _ in walk_stack(sys._getframe()):
+        yield frame
+        if frame is outermost:
+            return
 
 
 def _package_of(frame: FrameType) -> str:

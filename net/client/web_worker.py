@@ -20,7 +20,7 @@ from tercet.core.errors import OutcomeUnknown, Unavailable
 
 from ..common.user_errors import exc_info_of, last_line_of
 from .rpc.cluster_connector import MISMATCH_LISTENERS
-from .web_server import WebServer, awaited_frames, find_server, is_serving
+from .web_server import WebServer, awaited_frames, find_server, is_serving, running_frames
 
 if TYPE_CHECKING:
     import asyncio
@@ -57,15 +57,17 @@ class WebWorker:
         task: Any
         if trio.lowlevel.in_trio_run():
             task = trio.lowlevel.current_task()
+            coroutine = task.coro
             loop = None
         else:
             import asyncio  # imported lazily: Trio programs never need it
 
             task = asyncio.current_task()
+            coroutine = task.get_coro()
             loop = asyncio.get_running_loop()
         worker = _CURRENT.get()
         if worker is None or worker._task is not task:
-            server = find_server(loop)
+            server = find_server(loop, running_frames(coroutine))
             if server is None:
                 return cls(None, None)  # an open client must not keep an ordinary task alive
             worker = cls(server, task)

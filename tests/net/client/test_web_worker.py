@@ -29,7 +29,7 @@ import tercet
 from tercet.net.client import web_server, web_worker
 from tercet.net.client.bridges.asyncio_bridge import AsyncioProxy, AsyncioScope
 from tercet.net.client.rpc.cluster_connector import MISMATCH_LISTENERS
-from tercet.net.client.web_server import WebServer, find_server
+from tercet.net.client.web_server import WebServer, find_server, running_frames
 
 TIMEOUT = 60
 
@@ -164,6 +164,25 @@ def test_server_ends_only_if_it_would_serve_without_its_lifespan(
 ) -> None:
     end = run_lifespan(monkeypatch, lifespan, shuts_down=lifespan is recovers_at_the_start)
     assert end.call_count == ends
+
+
+@pytest.mark.usefixtures("script")
+def test_task_that_runs_above_a_lifespan_on_the_stack_stops_no_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """So do an eager task of Python 3.12, and the tasks of a process that the lifespan has forked."""
+
+    async def migrate() -> None:
+        async with connect_during_outage():
+            raise tercet.Unavailable
+
+    async def lifespan(_: object) -> AsyncIterator[None]:
+        with suppress(tercet.Unavailable):
+            trio.run(migrate)
+        yield
+
+    run = partial(run_lifespan, monkeypatch, lifespan, shuts_down=True)
+    call_from(["gunicorn.arbiter:Arbiter.spawn_worker"], run).assert_not_called()
 
 
 def test_only_the_client_of_a_lifespan_reports_a_mismatch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -341,7 +360,7 @@ async def handles_an_outage(_: object) -> AsyncIterator[None]:
 def run_on_trio(monkeypatch: pytest.MonkeyPatch, lifespan: Any, *, shuts_down: bool = False) -> Mock:
     """Run hypercorn on Trio to its end. Return the function that ends its worker."""
     end = Mock()
-    monkeypatch.setattr(web_worker, "find_server", lambda _: WebServer(end))
+    monkeypatch.setattr(web_worker, "find_server", lambda *_: WebServer(end))
     config = hypercorn.Config.from_mapping(bind="127.0.0.1:0")
     trigger = trio.lowlevel.checkpoint if shuts_down else partial(trio.sleep, TIMEOUT)
     with suppress(ExceptionGroup):
@@ -416,7 +435,7 @@ def test_only_the_process_of_a_server_is_ended(
 ) -> None:
     if not is_test:
         monkeypatch.setattr(web_server, "_TEST_RUNNERS", frozenset())
-    find = partial(call_from, callers.split(), partial(find_server, None))
+    find = partial(call_from, callers.split(), lambda: find_server(None, running_frames(None)))
     server = find()
     assert (server and server.end.func) is end
     with ThreadPoolExecutor() as threads:
