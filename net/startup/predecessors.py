@@ -41,16 +41,23 @@ class Predecessor(NamedTuple):
 
 
 def find_predecessors(world: World, data_dir: str, cluster_id: int) -> list[Predecessor]:
-    """Return the readable data directories of this cluster that have the same parent as ``data_dir``."""
-    parent = posixpath.dirname(world.disk.real_path(data_dir))
-    try:
-        names = world.disk.list(parent)
-    except OSError:
-        return []
+    """Return the readable data directories of this cluster that have the same parent as ``data_dir``.
+
+    If that is a symbolic link, either the link or its target may have been moved aside.
+    """
+    disk = world.disk
+    parents = {
+        posixpath.dirname(disk.real_path(data_dir)),
+        disk.real_path(posixpath.dirname(posixpath.normpath(data_dir)) or "."),
+    }
+    paths: list[str] = []
+    for parent in sorted(parents):
+        with suppress(OSError):
+            paths += [posixpath.join(parent, name) for name in disk.list(parent)]
     predecessors = []
-    for name in names:
+    for path in paths:
         with suppress(OSError, TercetError):
-            if predecessor := _read(DataDirectory(world, posixpath.join(parent, name)), cluster_id):
+            if predecessor := _read(DataDirectory(world, path), cluster_id):
                 predecessors.append(predecessor)
     return predecessors
 
@@ -62,7 +69,7 @@ def _read(directory: DataDirectory, cluster_id: int) -> Predecessor | None:
         return None
     try:
         samples = directory.read(REVISION_SAMPLES)
-    except Corruption:
+    except (OSError, Corruption):
         samples = ()
     incarnation = NO_INCARNATION if voter is None else voter.incarnation
     return Predecessor(directory.data_dir, incarnation, max((revision for _, revision in samples), default=0))

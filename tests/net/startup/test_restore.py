@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -17,6 +18,7 @@ from tercet.core.repair import StoredVoter
 from tercet.core.revision_raise import MICROSECONDS, ROUNDED_MIN, TICKS
 from tercet.net.config.data_directory import DataDirectory
 from tercet.net.config.side_files import REVISION_SAMPLES, VOTER
+from tercet.net.real.client_world import client_world
 from tercet.net.replica.incarnation_guard import IncarnationGuard
 from tercet.net.startup.predecessors import Predecessor, find_predecessors
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
@@ -136,6 +138,33 @@ async def test_predecessors_are_the_readable_directories_of_the_cluster_beside_t
         Predecessor("/srv/damaged", incarnation, 0),
     ]
     assert find_predecessors(bench.world, "/missing/data", CLUSTER) == []
+
+
+def store_predecessor(path: Path, *, samples=((1.0, 40),)) -> Predecessor:
+    incarnation = Incarnation(id=7, origin=5, created_at=TICKS.start + 1)
+    (path / "member").mkdir(parents=True)
+    (path / "member/voter").write_bytes(VOTER.encode(StoredVoter(CLUSTER, 1, incarnation)))
+    if samples:
+        (path / "member/revision-samples").write_bytes(REVISION_SAMPLES.encode(samples))
+    return Predecessor(str(path), incarnation, 40 if samples else 0)
+
+
+def test_predecessor_keeps_its_date_if_its_samples_cannot_be_read(tmp_path):
+    aside = store_predecessor(tmp_path / "aside", samples=())
+    (tmp_path / "aside/member/revision-samples").mkdir()  # fails like a bad sector, also for root
+    (tmp_path / "unrelated/member/voter").mkdir(parents=True)
+    (tmp_path / "loop").symlink_to("loop")
+    assert find_predecessors(client_world("test"), str(tmp_path / "data"), CLUSTER) == [aside]
+
+
+def test_predecessors_are_found_beside_a_symbolic_link_and_beside_its_target(tmp_path):
+    beside_link = store_predecessor(tmp_path / "home/aside")
+    beside_target = store_predecessor(tmp_path / "volume/aside")
+    (tmp_path / "volume/restored").mkdir()
+    (tmp_path / "home/data").symlink_to("../volume/restored")
+    for name in ("data", "data/"):
+        found = find_predecessors(client_world("test"), f"{tmp_path}/home/{name}", CLUSTER)
+        assert found == [beside_link, beside_target]
 
 
 @pytest.mark.parametrize(
