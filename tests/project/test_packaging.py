@@ -211,7 +211,8 @@ def test_snapshots_keep_their_names_and_the_order_of_saving_whatever_the_clock_d
     assert [path.name for path in backup._snapshots(tmp_path)] == names
     assert len({name[:16] for name in names}) == len(names)  # so that every locale sorts them alike
     assert ["-" in name for name in names] == [False, False, True, False, True, False, True, True, False]
-    assert capsys.readouterr().err.count("check this host's clock") == 4
+    warnings = capsys.readouterr().err
+    assert warnings.count("check this host's clock") == warnings.count("move the snapshots") == 4
 
 
 @contextmanager

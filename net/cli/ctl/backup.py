@@ -155,7 +155,11 @@ def _next_name(directory: Path, now: datetime) -> str:
     last = _NAME.fullmatch(snapshots[-1].name) if snapshots else None
     if last is None or last[0][: len(time)] < time:
         return f"{time}.db"
-    click.echo(f"{snapshots[-1]} is not dated before {time}: check this host's clock", err=True)
+    click.echo(
+        f"{snapshots[-1]} is not dated before {time}: check this host's clock. If it is right, move the "
+        "snapshots whose names start with a later time to another directory",
+        err=True,
+    )
     digits = f"{int(last['date'] + last['time']) + 1:014}"
     return f"{digits[:8]}T{digits[8:]}Z-{time}.db"
 
