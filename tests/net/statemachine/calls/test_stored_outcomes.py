@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pydantic
@@ -227,3 +228,17 @@ def test_next_entry_continues_to_drop_a_shared_excess(monkeypatch: pytest.Monkey
     for remaining in (11, 10, 10):
         harness.run()
         assert sum(map(bool, keys.outcome_bytes_by_user().values())) == remaining
+
+
+def test_writes_cause_one_early_check_for_each_share_of_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(Desk)
+    harness.quota_bytes = 8 << 20
+    harness.run()
+    check = Mock(wraps=outcome_space.drop_shared_excess)
+    monkeypatch.setattr("tercet.net.statemachine.evaluator.evaluator.drop_shared_excess", check)
+    keyed(harness, "a", "report", "[400000]")
+    keyed(harness, "b", "report", "[400000]")
+    check.reset_mock()
+    for _ in range(3):
+        harness.run()
+    assert check.call_count == 1  # each check reads the rows of all users
