@@ -16,11 +16,14 @@ from hypothesis import strategies as st
 
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.schema import (
+    FUTURE_DATE,
+    SAVED_AT,
     EtcdState,
     decode_record,
     decode_state,
     encode_revision,
     encode_state,
+    no_entries,
 )
 from tercet.core.etcd.snapshot import (
     HASH_BYTES,
@@ -117,6 +120,13 @@ def test_database_hash_excludes_applied_index() -> None:
 
     assert computed(1, "3.4.0") == computed(2, "3.4.0")
     assert computed(1, "3.4.0") != computed(1, "3.5.0")
+
+
+@pytest.mark.parametrize("label", [SAVED_AT, FUTURE_DATE])
+def test_database_hash_excludes_what_depends_on_a_members_clock(label: bytes) -> None:
+    summed = DatabaseHash([(label + b"1", no_entries)])
+    finish(summed.compute())
+    assert summed.value == 0
 
 
 def put(**changes: Any) -> bytes:

@@ -252,6 +252,25 @@ def test_server_of_a_script_returns_without_a_signal(serve: Any, run: Any) -> No
 
 
 @pytest.mark.usefixtures("script")
+def test_script_that_runs_hypercorn_in_a_child_process_does_not_exit() -> None:
+    main = asyncio.wait_for(serve_with_hypercorn(application(loses_its_block)), TIMEOUT)
+    call_from(["multiprocessing.process:BaseProcess.run"], partial(asyncio.run, main))
+
+
+@pytest.mark.usefixtures("script")
+def test_stop_during_hypercorns_startup_logs_only_its_cause(caplog: pytest.LogCaptureFixture) -> None:
+    async def lifespan(_: object) -> AsyncIterator[None]:
+        web_worker.WebWorker.current().stop(tercet.ClusterMismatch())
+        await asyncio.sleep(0)  # the end of the server is a callback
+        raise tercet.ClusterMismatch
+        yield
+
+    asyncio.run(serve_with_hypercorn(application(lifespan)))
+    loggers = {record.name for record in caplog.records}
+    assert "tercet.lifespan" in loggers and "asyncio" not in loggers
+
+
+@pytest.mark.usefixtures("script")
 def test_uvicorn_run_returns_without_a_signal() -> None:
     uvicorn.run(application(loses_its_block), port=0, log_config=None, ws="none")
 
@@ -279,7 +298,10 @@ def test_other_servers_of_the_loop_continue(serve: Any) -> None:
 
 
 @pytest.mark.usefixtures("script")
-def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it() -> None:
+@pytest.mark.parametrize("is_in_another_lifespan", [False, True])
+def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it(
+    is_in_another_lifespan: bool,
+) -> None:
     async def main() -> None:
         async with asyncio.timeout(TIMEOUT), Block() as client:
 
@@ -288,9 +310,18 @@ def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it() -> N
                     soon_after_startup(lose)
                     yield
 
-            await serve_with_uvicorn(application(lifespan))
+            await asyncio.create_task(serve_with_uvicorn(application(lifespan)))
 
-    asyncio.run(main())
+    async def outer_lifespan(_: object) -> AsyncIterator[None]:
+        await main()
+        outer.should_exit = True
+        yield
+
+    if is_in_another_lifespan:
+        outer = uvicorn_server(application(outer_lifespan))
+        outer.run()
+    else:
+        asyncio.run(main())
 
 
 @pytest.mark.usefixtures("script")

@@ -380,6 +380,36 @@ async def test_node_waits_for_a_clock_that_is_seconds_behind_the_backup(site: De
     assert "s behind" in site.messages(node)
 
 
+@on_deployment
+async def test_clock_that_is_set_back_during_the_wait_lowers_no_token(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    saved_at = clock.wall_ns() // 10**9
+    backup = await site.back_up(node)
+    clock.jump(-8 * 10**9)
+    await rewind(site, node, "restore", backup)
+    await site.start(node)
+    await site.until(lambda: "s behind" in site.messages(node))
+    clock.jump(-5 * 10**9)
+    await site.until(lambda: node.db)
+    assert TICKS.time_of(await next_token(site, node)) >= saved_at
+
+
+@on_deployment
+async def test_time_of_a_restored_backup_does_not_stop_a_later_recovery(site: Deployment) -> None:
+    node = await found_alone(site)
+    clock = site.world._sim.host(node.host).clock
+    clock.jump(HOUR_NS)
+    await rewind(site, node, "restore", await site.back_up(node))
+    await start(site, node)
+    token = await next_token(site, node)
+    await trio.sleep(1)  # the backend saves the incarnation
+    clock.jump(-HOUR_NS)
+    await site.recover(node)
+    await start(site, node)
+    assert await next_token(site, node) > token
+
+
 @pytest.mark.parametrize("how", costly_except(["restore", "recover"], ["restore"]))
 @pytest.mark.parametrize("unread_count", [costly(0), 2])
 @on_deployment
