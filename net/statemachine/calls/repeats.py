@@ -84,14 +84,13 @@ class Repeat:
         def renamed(values: dict[str, Any]) -> dict[str, Any]:
             return {first_names.get(name, name): value for name, value in values.items()}
 
-        yield renamed(named)
         for release in self._active.active.descriptions_of(self._calls.method):
             with suppress(ValueError):  # the names of that release are ambiguous
                 yield renamed(_without_added_defaults(named, caller, release))
 
         # A newer caller also sends the defaults that this one lacks. Only the active class has those.
         function = self._active.methods.get(self._calls.method)
-        if function is not None and function.types.digest == self._first_digest and not self.has_first_types:
+        if function is not None and not self.has_first_types:
             parameters = function.types.description.values
             request = deepcopy(renamed(named))
             for name in request.keys() & parameters.keys():

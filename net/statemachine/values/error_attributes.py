@@ -92,7 +92,7 @@ def read_attributes(
         ValueError: An attribute would be misread.
     """
     declared = _declared_types(error_class)
-    if shapes and not is_base:  # the ``__init__`` of a base class may have any other parameters
+    if not is_base:  # the ``__init__`` of a base class may have any other parameters
         sent_names = [name for name in shapes if name in values or name in declared]
         _check("the error", _record_of(sent_names), _record_of(list(declared)))
 

@@ -34,11 +34,9 @@ _MEANINGS: Final = {
 }  # fmt: skip
 #: The meanings that a value keeps if it is decoded without a type.
 _PLAIN: Final = frozenset({UNTYPED.kind, "none", "bool", "number", "str", "list", "tuple", "dict"})
-#: A union may have several meanings of one group, but a decoder that lacks one could read it as another.
-_SIMILAR_ENCODINGS: Final = (
-    frozenset({"number", "enum", "flag", "decimal"}),
-    frozenset({"bytes", "str", "uuid"}),
-)
+#: A union may have several of these meanings, but a decoder that lacks one could read it as another. Strings
+#: need no such rule, because msgspec allows only one alternative that is encoded as text.
+_NUMERIC: Final = frozenset({"number", "enum", "flag", "decimal"})
 _MEANINGS_OF_CONSTANTS: Final = {"None": "none", "True": "bool", "False": "bool"}
 _REMEDY: Final = "keep the old name, position and type, or add a method"
 
@@ -79,7 +77,7 @@ def _shared_types(path: str, writer: Shape, reader: Shape) -> Iterator[tuple[str
     yield path, writer, reader
     for sent, read in _shared_alternatives(writer, reader):
         for key, part in sent.parts.items():
-            if key in read.parts and sent.kind != "enum":  # the parts of an enum are its values
+            if key in read.parts:
                 yield from _shared_types(f"{path}.{sent.part_name(key)}", part, read.parts[key])
 
 
@@ -121,7 +119,7 @@ def _have_safe_alternatives(writer: Shape, reader: Shape) -> bool:
     if not fewer <= more:
         return False
     # If only one side has the enum in ``float | Level``, the number 1 means something else on each side.
-    return not any(group & fewer and group & (more - fewer) for group in _SIMILAR_ENCODINGS)
+    return not (_NUMERIC & fewer and _NUMERIC & (more - fewer))
 
 
 def _is_plain(shape: Shape) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import make_dataclass
-from typing import Any
+from enum import IntFlag
+from typing import Any, NamedTuple
 
+import pydantic
 import pytest
 
 import tercet
@@ -16,6 +18,7 @@ from tercet.net.statemachine.evolution.schema import PAST_DESCRIPTIONS_MAX
 from tercet.net.statemachine.values.call_types import CallTypes
 
 from tests.support.net.statemachine.callers import typed_call
+from tests.support.net.statemachine.edits import enum
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.releases import Cents, Euros, conversion, deploy, release, run, to_cents
 
@@ -156,6 +159,15 @@ def test_repeat_may_come_in_the_other_form_and_from_another_release(active: Any,
         )
 
 
+class ShortItem(NamedTuple):
+    name: str
+
+
+class LongItem(NamedTuple):
+    name: str
+    note: str = ""
+
+
 Item = make_dataclass("Item", [("name", str)])
 NotedItem = make_dataclass("Item", [("name", str), ("note", str, "")])
 #: Two releases, one request as each of them makes it, and another request of the second release.
@@ -163,6 +175,14 @@ REQUESTS: dict[str, tuple[Any, Any, list[Any], list[Any], list[Any]]] = {
     "inserted": (OLD, INSERTED, ["tea", 5], ["tea", 0, 5], ["tea", 5, 1]),
     "moved": (shop("a: int, b: int"), shop("b: int, a: int"), [1, 2], [2, 1], [1, 2]),
     "renamed": (OLD, RENAMED, ["tea", 5], ["tea", 5], ["tea", 6]),
+    "attribute of an array, and a parameter": (
+        shop("item: Kind", kind=ShortItem), shop("item: Kind, tip: int = 0", kind=LongItem),
+        [ShortItem("tea")], [LongItem("tea")], [LongItem("tea"), 1],
+    ),
+    "attribute, and a removed parameter": (
+        shop("item: Kind, tip: int = 0", kind=Item), shop("item: Kind", kind=NotedItem),
+        [Item("tea")], [NotedItem("tea")], [NotedItem("milk")],
+    ),
     "attribute": (
         shop("item: Kind", kind=Item), shop("item: Kind", kind=NotedItem),
         [Item("tea")], [NotedItem("tea")], [NotedItem("tea", "hot")],
@@ -188,13 +208,62 @@ def test_either_release_may_repeat_a_call_of_the_other_during_a_rollout(
     assert other.cause == rpc.CallFailure.KEY_REUSED
 
 
+def keyed_call_by_name(harness: Harness, arguments: str, **fields: Any) -> Any:
+    calls = Calls("shop", "buy", [arguments], options=[Options(idempotency_key="a")], **fields)
+    return harness.request(calls)[0]
+
+
+def test_repeat_by_position_needs_no_formerly() -> None:
+    harness = Harness(OLD)
+    first = typed_call(harness, OLD.buy, "tea", 5, idempotency_key="a")
+    assert typed_call(harness, shop("item: str, n: int").buy, "tea", 5, idempotency_key="a") == first
+
+
+def test_repeat_skips_a_release_whose_names_are_ambiguous() -> None:
+    harness = Harness(shop("item: str, quantity: int, count: int"))
+    deploy(harness, OLD)
+    first = typed_call(harness, OLD.buy, "tea", quantity=5, idempotency_key="a")
+    assert typed_call(harness, RENAMED.buy, "tea", count=5, idempotency_key="a") == first
+
+
+def test_key_of_0_2_has_the_arguments_as_they_were_sent() -> None:
+    harness = Harness(shop("a: int, b: int"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(harness.definition.methods["buy"].types, "digest", 0)
+        first = keyed_call_by_name(harness, "[2, 1]")
+    assert typed_call(harness, shop("b: int, a: int").buy, 2, 1, idempotency_key="a") == first
+
+
+def test_call_by_name_is_repeated_as_it_was_sent() -> None:
+    harness = Harness(RENAMED)
+    arguments = '{"item": "tea", "quantity": 4}'
+    first = keyed_call_by_name(harness, arguments)
+    assert keyed_call_by_name(harness, arguments) == first
+    assert keyed_call_by_name(harness, arguments, types_digest=5) == first  # it has no version
+
+
+def test_unset_field_differs_from_its_default_within_a_release() -> None:
+    patch = pydantic.create_model("Patch", note=(str, ""))
+    machine = shop("patch: Kind", kind=patch)
+    harness = Harness(machine)
+    typed_call(harness, machine.buy, patch(note=""), idempotency_key="a")
+    assert typed_call(harness, machine.buy, patch(), idempotency_key="a").cause == rpc.CallFailure.KEY_REUSED
+
+
+def test_unknown_member_of_a_flag_is_no_unknown_parameter() -> None:
+    newer = enum("READ WRITE", IntFlag)
+    harness = Harness(shop("rights: Kind", kind=enum("READ", IntFlag)))
+    outcome = typed_call(harness, shop("rights: Kind", kind=newer).buy, newer.WRITE)
+    assert is_unavailable(outcome, "lacks the attribute rights.WRITE")
+
+
 @pytest.mark.parametrize(
     ("arguments", "is_repeat"), [('{"quantity": 5, "item": "tea"}', True), ("5", False), ("[", False)]
 )
 def test_repeat_by_name_has_the_parameters_of_the_active_class(arguments: str, is_repeat: bool) -> None:
     harness = Harness(OLD)
     first = typed_call(harness, OLD.buy, "tea", 5, idempotency_key="a")
-    [outcome] = harness.request(Calls("shop", "buy", [arguments], options=[Options(idempotency_key="a")]))
+    outcome = keyed_call_by_name(harness, arguments)
     assert outcome == first if is_repeat else outcome.cause == rpc.CallFailure.KEY_REUSED
 
 

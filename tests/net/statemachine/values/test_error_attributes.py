@@ -127,3 +127,4 @@ def test_outcome_of_an_earlier_build_has_no_types() -> None:
     sent = msgspec.json.decode(encode_rejection(error_of(own, reason=REASON.FRAUD, count=1)))
     del sent["types"]
     assert vars(receive(msgspec.json.encode(sent).decode(), own)) == {"reason": REASON.FRAUD, "count": 1}
+    assert receive(msgspec.json.encode(sent).decode(), declined(reason=str)).reason == REASON.FRAUD.value

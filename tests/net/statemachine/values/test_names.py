@@ -135,6 +135,14 @@ def test_undescribed_or_converted_part_is_not_compared() -> None:
     assert not misreading("value", shape_of(record(("euros", int))), converted)
 
 
+def test_attribute_that_the_sender_never_omits_may_have_any_default() -> None:
+    assert not problem(sparse(msgspec.field(default_factory=int)), sparse(5))
+
+
+def test_recursive_types_must_refer_to_the_same_record() -> None:
+    assert misreading("value", Shape("recursive", levels=1), Shape("recursive", levels=2))
+
+
 def test_constraint_in_the_result_of_a_client_of_0_2_is_not_compared() -> None:
     assert not misreading("value", Shape("list"), Shape("list(max_length=3)"))
 
