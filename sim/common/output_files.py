@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from tercet.net.common.user_files import STANDARD_INPUT_PATH
+from tercet.net.common.user_input import mask_secrets
 from tercet.net.real.part_file import is_pipe_or_device
 from tercet.net.real.pipes import DASH, messages_apart_from
 
@@ -74,7 +75,13 @@ class InputPath(click.Path):
         super().__init__(path_type=Path)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        return _STANDARD_INPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
+        if value == DASH:
+            return _STANDARD_INPUT
+        path = Path(os.fsdecode(super().convert(value, param, ctx)))
+        # Every result would show it. A file that exists may be named after its hash.
+        if mask_secrets(str(path)) == "***" and not os.path.exists(path):
+            self.fail("no such file, and its name looks like a secret: ***", param, ctx)
+        return path
 
 
 class OutputFile(click.Path):
@@ -91,8 +98,10 @@ class OutputFile(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Return the path, or fail if the file cannot be created or must not be replaced."""
         path = _STANDARD_OUTPUT if value == DASH else Path(os.fsdecode(super().convert(value, param, ctx)))
+        if str(path) == DASH:  # ``Path`` has dropped the directory of "./-"
+            path = path.absolute()
         if ctx is not None:
-            ctx.with_resource(messages_apart_from(str(path.absolute())))
+            ctx.with_resource(messages_apart_from(str(path)))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
             missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)

@@ -29,7 +29,7 @@ import tercet
 from tercet.net.client import web_server, web_worker
 from tercet.net.client.bridges.asyncio_bridge import AsyncioProxy, AsyncioScope
 from tercet.net.client.rpc.cluster_connector import MISMATCH_LISTENERS
-from tercet.net.client.web_server import WebServer, find_server
+from tercet.net.client.web_server import WebServer, find_server, running_frames
 
 TIMEOUT = 60
 
@@ -166,6 +166,25 @@ def test_server_ends_only_if_it_would_serve_without_its_lifespan(
     assert end.call_count == ends
 
 
+@pytest.mark.usefixtures("script")
+def test_task_that_runs_above_a_lifespan_on_the_stack_stops_no_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """So do an eager task of Python 3.12, and the tasks of a process that the lifespan has forked."""
+
+    async def migrate() -> None:
+        async with connect_during_outage():
+            raise tercet.Unavailable
+
+    async def lifespan(_: object) -> AsyncIterator[None]:
+        with suppress(tercet.Unavailable):
+            trio.run(migrate)
+        yield
+
+    run = partial(run_lifespan, monkeypatch, lifespan, shuts_down=True)
+    call_from(["gunicorn.arbiter:Arbiter.spawn_worker"], run).assert_not_called()
+
+
 def test_only_the_client_of_a_lifespan_reports_a_mismatch(monkeypatch: pytest.MonkeyPatch) -> None:
     async def listeners_of_new_client() -> Any:
         async with tercet.connect("127.0.0.1:1") as db:
@@ -233,6 +252,25 @@ def test_server_of_a_script_returns_without_a_signal(serve: Any, run: Any) -> No
 
 
 @pytest.mark.usefixtures("script")
+def test_script_that_runs_hypercorn_in_a_child_process_does_not_exit() -> None:
+    main = asyncio.wait_for(serve_with_hypercorn(application(loses_its_block)), TIMEOUT)
+    call_from(["multiprocessing.process:BaseProcess.run"], partial(asyncio.run, main))
+
+
+@pytest.mark.usefixtures("script")
+def test_stop_during_hypercorns_startup_logs_only_its_cause(caplog: pytest.LogCaptureFixture) -> None:
+    async def lifespan(_: object) -> AsyncIterator[None]:
+        web_worker.WebWorker.current().stop(tercet.ClusterMismatch())
+        await asyncio.sleep(0)  # the end of the server is a callback
+        raise tercet.ClusterMismatch
+        yield
+
+    asyncio.run(serve_with_hypercorn(application(lifespan)))
+    loggers = {record.name for record in caplog.records}
+    assert "tercet.lifespan" in loggers and "asyncio" not in loggers
+
+
+@pytest.mark.usefixtures("script")
 def test_uvicorn_run_returns_without_a_signal() -> None:
     uvicorn.run(application(loses_its_block), port=0, log_config=None, ws="none")
 
@@ -260,7 +298,10 @@ def test_other_servers_of_the_loop_continue(serve: Any) -> None:
 
 
 @pytest.mark.usefixtures("script")
-def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it() -> None:
+@pytest.mark.parametrize("is_in_another_lifespan", [False, True])
+def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it(
+    is_in_another_lifespan: bool,
+) -> None:
     async def main() -> None:
         async with asyncio.timeout(TIMEOUT), Block() as client:
 
@@ -269,9 +310,18 @@ def test_server_ends_if_the_client_of_its_lost_block_was_opened_before_it() -> N
                     soon_after_startup(lose)
                     yield
 
-            await serve_with_uvicorn(application(lifespan))
+            await asyncio.create_task(serve_with_uvicorn(application(lifespan)))
 
-    asyncio.run(main())
+    async def outer_lifespan(_: object) -> AsyncIterator[None]:
+        await main()
+        outer.should_exit = True
+        yield
+
+    if is_in_another_lifespan:
+        outer = uvicorn_server(application(outer_lifespan))
+        outer.run()
+    else:
+        asyncio.run(main())
 
 
 @pytest.mark.usefixtures("script")
@@ -341,7 +391,7 @@ async def handles_an_outage(_: object) -> AsyncIterator[None]:
 def run_on_trio(monkeypatch: pytest.MonkeyPatch, lifespan: Any, *, shuts_down: bool = False) -> Mock:
     """Run hypercorn on Trio to its end. Return the function that ends its worker."""
     end = Mock()
-    monkeypatch.setattr(web_worker, "find_server", lambda _: WebServer(end))
+    monkeypatch.setattr(web_worker, "find_server", lambda *_: WebServer(end))
     config = hypercorn.Config.from_mapping(bind="127.0.0.1:0")
     trigger = trio.lowlevel.checkpoint if shuts_down else partial(trio.sleep, TIMEOUT)
     with suppress(ExceptionGroup):
@@ -416,7 +466,7 @@ def test_only_the_process_of_a_server_is_ended(
 ) -> None:
     if not is_test:
         monkeypatch.setattr(web_server, "_TEST_RUNNERS", frozenset())
-    find = partial(call_from, callers.split(), partial(find_server, None))
+    find = partial(call_from, callers.split(), lambda: find_server(None, running_frames(None)))
     server = find()
     assert (server and server.end.func) is end
     with ThreadPoolExecutor() as threads:
