@@ -21,7 +21,7 @@ from ..recording.causes import Actor, Cause, Origin, Receipt, Timer
 from ..recording.state_changes import StateLog
 from ..story.wrapping import wrapped
 from ..world.host import CURRENT_PROCESS
-from .callbacks import calling_before_callbacks
+from .callbacks import observing_callbacks
 from .client_calls import CURRENT_CALL
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -47,7 +47,7 @@ class CauseTracker(trio.abc.Instrument):
         """Observe the rest of the current run, until ``patches`` is closed."""
         trio.lowlevel.add_instrument(self)
         self._kernel.on_timeout = lambda: self._wake(self._actor(), Timer.EXPIRED)
-        patches.enter_context(calling_before_callbacks(self._before_callback))
+        patches.enter_context(observing_callbacks(before=self._before_callback))
         patches.enter_context(wrapped(asyncio.Handle, "__init__", self._schedule_callback))
         for owner, name, wrapper in (
             # A handler that has waited for a lock goes on with its own request, and not with the holder's.

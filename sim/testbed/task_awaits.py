@@ -13,7 +13,7 @@ import trio
 from tercet.net.common.task_events import CURRENT_TASK
 
 from ..recording.timeline import SourceLine
-from ..story.wrapping import wrapped
+from .callbacks import observing_callbacks
 from .own_code import is_own, source_line
 
 
@@ -36,16 +36,15 @@ class AwaitObserver(trio.abc.Instrument):
         if not self._is_started:
             self._is_started = True
             trio.lowlevel.add_instrument(self)
-            self._patches.enter_context(wrapped(asyncio.Handle, "_run", self._run_asyncio_callback))
+            self._patches.enter_context(observing_callbacks(after=self._after_callback))
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Report the await at which a Trio task has stopped."""
         if task.context.get(CURRENT_TASK):
             task.context.run(self._report, task, task.coro)
 
-    def _run_asyncio_callback(self, run: Callable[[Any], None], handle: Any) -> None:
+    def _after_callback(self, handle: Any) -> None:
         task = getattr(handle._callback, "__self__", None)  # asyncio has no hook for the steps of tasks
-        run(handle)
         if isinstance(task, asyncio.Task) and handle._context.get(CURRENT_TASK):
             handle._context.run(self._report, task, task.get_coro())
 
