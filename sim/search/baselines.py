@@ -29,9 +29,19 @@ _FAULTS_BEFORE_ORDER_MAX: Final = 1  # almost every run with more faults has a n
 
 
 class BaselinePool:
-    """Plans the attempts with these ``kinds`` of fault at each baseline, and reports them to ``coverage``."""
+    """Plans the attempts with these ``kinds`` of fault at each baseline, and reports them to ``coverage``.
 
-    def __init__(self, kinds: Collection[str], lengths: FaultLengths, coverage: PointCoverage) -> None:
+    See ``RequestFaults`` for ``power_cut``.
+    """
+
+    def __init__(
+        self,
+        kinds: Collection[str],
+        lengths: FaultLengths,
+        coverage: PointCoverage,
+        power_cut: str | None = None,
+    ) -> None:
+        self._power_cut = power_cut
         self._kinds = kinds
         self._lengths = lengths
         self._coverage = coverage
@@ -56,7 +66,7 @@ class BaselinePool:
         }
         self._keys_without_results.update(key.without_results() for key in {sent.key for sent in points})
         active = {request: point for request, point in points.items() if point.io.at <= run.active_seconds}
-        faults = RequestFaults(run, self._kinds, self._lengths)
+        faults = RequestFaults(run, self._kinds, self._lengths, self._power_cut)
         if len(self.orders) < _KNOWN_MAX:
             reordered = self._record_orders(run, active, faults)
             if self._causes:  # otherwise all of these requests are new, and get their faults below

@@ -35,7 +35,7 @@ from .runner import Runner
 from .runs import SimulationResult
 from .sometimes import NeverReached, SituationCounts
 from .summary import Summary, describe_retried_errors
-from .tables import DefaultTable, SeedsTable
+from .tables import DefaultTable, QuickTable, SeedsTable, has_writes
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -282,8 +282,9 @@ class Execution:
     def _require_situations(self, summary: Summary) -> None:
         """Raise ``NeverReached`` if the search has missed a situation that the test requires."""
         # A replay is no search. A shard makes only a part of one, so the plugin adds up the shards' counts.
+        # The summary of a quick verdict shows the missing situations.
         is_whole_search = not self.invocation.is_replay and self.invocation.shard.total == 1
-        if is_whole_search and summary.situations.missing:
+        if is_whole_search and not summary.is_quick and summary.situations.missing:
             message = summary.situations.describe_failure(summary.runs, has_faults=self.test.has_faults)
             raise NeverReached(f"{message}\nThe search covered: {summary}")
 
@@ -353,12 +354,15 @@ class Execution:
             seconds_left = max(self.search_ends_at - monotonic(), _SEARCH_SECONDS_MIN)
             table = DefaultTable(space, summary, options, seconds_left)
             search = FailureSearch(table, runner, early, last_failure, failures)
-            return search.run_with_hypothesis(may_shrink=may_shrink)
+            return search.run_without_seeds(may_shrink=may_shrink)
+        if self.invocation.is_quick and has_writes(space):
+            search = FailureSearch(QuickTable(space, summary), runner, early, last_failure)
+            return search.run_without_seeds(may_shrink=may_shrink)
         if self.test.seeds is not None:
             seeds_table = SeedsTable(space, summary, self.test.seeds)
             return FailureSearch(seeds_table, runner, early, last_failure).run_with_seeds()
         search = FailureSearch(DefaultTable(space, summary, options), runner, early, last_failure)
-        return search.run_with_hypothesis(may_shrink=may_shrink)
+        return search.run_without_seeds(may_shrink=may_shrink)
 
 
 @contextmanager

@@ -59,7 +59,7 @@ class FailureSearch:
         self._shrunk_plan: TestPlan | None = None
         self._runs_before = table.summary.runs
 
-    def run_with_hypothesis(self, *, may_shrink: bool) -> SimulationResult | None:
+    def run_without_seeds(self, *, may_shrink: bool) -> SimulationResult | None:
         """Make a search that has no fixed seeds.
 
         Raises:
@@ -103,7 +103,7 @@ class FailureSearch:
         if result.error is None:  # it does not count, so that no earlier search changes the summary
             self._last_failure.clear()
             return None
-        self._table.summary.add_run(result)
+        self._table.summary.add_run(result, "earlier failures")
         self._shrunk_plan = plan if is_shrunk else None
         return result if self._report_failure(result) else None
 

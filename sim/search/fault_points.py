@@ -116,6 +116,8 @@ class Attempt(NamedTuple):
     priority: Priority = Priority()
     #: Another attempt has the same fault at an equal request.
     is_repetition: bool = False
+    #: Each host that sends the distinct request gets such an attempt.
+    is_per_host: bool = False
 
     @property
     def is_at_request(self) -> bool:
@@ -134,7 +136,7 @@ class Attempt(NamedTuple):
         """Identifies the attempt across stages."""
         request = self.points[0].request
         if request is not None and self.is_at_request and not self.is_repetition:
-            return self.name, request.key
+            return self.name, request.key, self.points[0].io.host if self.is_per_host else None
         return self.name, self.baseline, *(point.key for point in self.points)
 
 

@@ -88,6 +88,8 @@ class Invocation:
     shard: Shard = field(default_factory=Shard)
     #: The wall time for which the search goes on. If None, its usual budget applies.
     search_seconds: float | None = None
+    #: Whether a search of a test with writes makes only their main faults.
+    is_quick: bool = False
     #: The text of the only plan to run. If None, the test makes a search.
     replay_plan_text: str | None = None
     #: The value of the option ``--hypothesis-seed``, or None.

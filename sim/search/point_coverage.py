@@ -102,9 +102,13 @@ class PointCoverage:
         return sum(progress.outcome is Outcome.NOT_MADE for progress in self._progress.values())
 
     def count_main_faults(self) -> tuple[int, int]:
-        """Return how many of the attempts with ``is_main`` have hit their points, and how many exist."""
+        """Return how many of the attempts with ``is_main`` have fired at their points, and how many exist.
+
+        A fault also counts if the program has kept it from having its whole effect, for example by closing
+        the connection of a late write. No later run would change that.
+        """
         main = [progress for progress in self._progress.values() if progress.attempt.is_main]
-        return sum(progress.has_hit for progress in main), len(main)
+        return sum(progress.outcome > Outcome.MISSED for progress in main), len(main)
 
     # -- text -------------------------------------------------------------------------------------
 
@@ -221,11 +225,11 @@ class PointCoverage:
 
     def _list_requests(self) -> list[str]:
         """Return a line for each distinct request, which names the planned faults that have not hit it."""
-        missing_faults: dict[RequestKey, list[str]] = {}
+        missing_faults: dict[RequestKey, dict[str, None]] = {}
         for progress in self._at_requests(is_repetition=False):
             request = progress.attempt.points[0].request
             if request is not None and not progress.has_hit:
-                missing_faults.setdefault(request.key, []).append(progress.attempt.name)
+                missing_faults.setdefault(request.key, {})[progress.attempt.name] = None
         lines = []
         for key, text in self._requests.items():
             remark = f"  [lacks: {', '.join(missing_faults[key])}]" if key in missing_faults else ""

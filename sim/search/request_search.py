@@ -16,11 +16,11 @@ from .request_faults import one_of_each_kind
 from .runs import EXPECTED_PLANS_MAX, SimulationResult
 from .sources import ALWAYS_REQUIRED, NEVER_REQUIRED, Lookahead, PlanQueue, Proposal, Source
 
-_REQUESTS: Final = "requests"
+REQUESTS: Final = "requests"  # the name of the sources, and of a queue
 _ORDERS: Final = "orders"
 #: Runs with members are slow, so only attempts up to these ranks are required, by queue. They include nearly
 #: every fault at each distinct write and await, and the main ones at each read.
-_REQUIRED_RANKS_WITH_MEMBERS: Final = {_REQUESTS: 4, _ORDERS: 0}
+_REQUIRED_RANKS_WITH_MEMBERS: Final = {REQUESTS: 4, _ORDERS: 0}
 #: This many of the attempts at the first run precede the search for other orders.
 _FIRST_ATTEMPTS_MAX: Final = 50
 _OPTIONAL_SHARE: Final = 0.4  # optional attempts are made up to this share of the allowance
@@ -36,12 +36,12 @@ class RequestSearch:
         self._pool = pool
         self._shard = shard
         #: The pool's attempts that are left, and how many have been taken, by the name of the queue.
-        self.queues = {_REQUESTS: pool.at_requests, _ORDERS: pool.at_orders}
+        self.queues = {REQUESTS: pool.at_requests, _ORDERS: pool.at_orders}
         self.taken: Counter[str] = Counter()
         self._first_attempts = [
             attempt
             for attempt in pool.at_requests[:_FIRST_ATTEMPTS_MAX]
-            if self._may_be_required(_REQUESTS, attempt)
+            if self._may_be_required(REQUESTS, attempt)
         ]
         self._one_of_each_kind = one_of_each_kind(pool.at_requests)
 
@@ -52,11 +52,11 @@ class RequestSearch:
 
     def at_first_run(self, attempts: Attempts) -> Source:
         """Return the most promising attempts at the first run."""
-        return AttemptQueue(_REQUESTS, attempts, Lookahead(self._first_attempts))
+        return AttemptQueue(REQUESTS, attempts, Lookahead(self._first_attempts))
 
     def one_of_each_kind(self, attempts: Attempts) -> Source:
         """Return the best attempt with each kind of fault at the first run."""
-        return AttemptQueue(_REQUESTS, attempts, Lookahead(self._one_of_each_kind))
+        return AttemptQueue(REQUESTS, attempts, Lookahead(self._one_of_each_kind))
 
     def other_seeds(self) -> Source:
         """Return a few runs without faults, which may reorder conflicting writes, if the test has any."""
@@ -100,11 +100,11 @@ class _PoolSource(AttemptSource):
     _place_of_late_write = ALWAYS_REQUIRED
 
     def __init__(self, search: RequestSearch, attempts: Attempts) -> None:
-        super().__init__(_REQUESTS, attempts)
+        super().__init__(REQUESTS, attempts)
         self._search = search
         #: The names of the queues, beginning with the one whose turn it is.
         self._turns = list(search.queues)
-        self._latest_queue = _REQUESTS
+        self._latest_queue = REQUESTS
 
     def _own_proposals(self) -> Iterator[Proposal]:
         proposals = interleaved(self._proposals_of(name) for name in self._turns)

@@ -15,12 +15,17 @@ from .point_coverage import PointCoverage
 from .protocol_search import ProtocolCoverage
 from .runs import SimulationResult
 from .sometimes import SituationCounts
+from .source_counts import FIRST_RUN, SourceCounts
 from .stages import is_power_cut
 
 #: If more kinds of fault have fired, the summary gives their number instead of their names.
 _FAULT_NAMES_MAX: Final = 4
 #: A longer period in a request is hardly a lease, so the summary does not mention it.
 _PERIOD_SECONDS_MAX: Final = 3600
+_QUICK_VERDICT: Final = (
+    "quick verdict, which left out: the other faults at requests and file calls, the random runs, "
+    "and the link cuts, faults at quorums and storms"
+)
 
 
 def describe_retried_errors(names: set[str]) -> str:
@@ -37,6 +42,9 @@ class Summary:
         self.runs = 0
         #: How many of those have reached each situation of ``tercet.reached``.
         self.situations = SituationCounts()
+        self.sources = SourceCounts()
+        #: Whether the search makes only the main faults.
+        self.is_quick = False
         #: Describes the run that was in progress when the time was up, or is None.
         self.stopped_run: str | None = None
         #: How often the runs have called the invariants of ``world.always``.
@@ -62,11 +70,12 @@ class Summary:
         #: Receives the link cuts and the faults at quorums.
         self.protocol = ProtocolCoverage()
 
-    def add_run(self, result: SimulationResult) -> None:
-        """Count a run, unless ``hypothesis.assume`` has discarded it."""
+    def add_run(self, result: SimulationResult, source: str = FIRST_RUN) -> None:
+        """Count a run of the source with this name, unless ``hypothesis.assume`` has discarded it."""
         if result.is_rejected:
             return
         self.runs += 1
+        self.sources.add(source, result)
         self.situations.add(dict.fromkeys(result.situations, 1))
         self._invariant_checks += result.invariant_checks
         self._fired_kinds |= result.fired
@@ -127,7 +136,10 @@ class Summary:
             parts.append(f"not checked: {self.stopped_run}")
         if self._unfired_faults:
             parts.append(f"not checked: replayed faults that never fired: {', '.join(self._unfired_faults)}")
-        return "\n  ".join(["; ".join(parts), *self.protocol.lines(), *self.points.lines()])
+        lines = ["; ".join(parts), *self.sources.lines(), *self.protocol.lines(), *self.points.lines()]
+        if self.is_quick:
+            lines.append(_QUICK_VERDICT)
+        return "\n  ".join(lines)
 
     def _describe_longest_faults(self) -> list[str]:
         """Return phrases on the longest pause and partition, and on a possible lease that is longer."""

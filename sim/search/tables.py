@@ -1,4 +1,4 @@
-"""The steps of each kind of search, in order: by default, with fixed seeds, and for an example of ``@given``.
+"""The steps of each kind of search, in order: by default, with fixed seeds, for an example, and quick.
 
 A table is a generator, because a step may get what the earlier ones have left of their allowances. *Required*
 runs are made even beyond their allowance, and are then usually not charged to the budget.
@@ -20,17 +20,19 @@ from secrets import token_hex
 from typing import Final
 
 from ..engine.seeds import stream
-from .attempts import Attempts
+from ..faults.catalog import kinds_aimed_as
+from .attempts import AttemptQueue, Attempts
 from .baselines import BaselinePool
-from .budget import Allowance, Limit, SearchBudget, Uncharged, Until, cpu_seconds
+from .budget import Allowance, Limit, SearchBudget, Shard, Uncharged, Until, cpu_seconds
 from .fault_lengths import choose_fault_lengths
 from .plan import TestPlan
 from .point_search import CrashSweep, PointSearch
 from .protocol_search import ProtocolSearch
 from .random_plans import RANDOM, GeneratedPlans, HypothesisOptions, RandomPlans
-from .request_search import OTHER_SEEDS, RequestSearch
+from .request_faults import for_quick_verdict
+from .request_search import OTHER_SEEDS, REQUESTS, RequestSearch
 from .runs import SimulationResult
-from .sources import PlanQueue, Source, Step
+from .sources import Lookahead, PlanQueue, Source, Step
 from .space import SearchSpace
 from .stages import Stage, stages_for
 from .storms import STORMS, plan_storms
@@ -102,10 +104,9 @@ class Table(ABC):
         self.alternating: Step | None = None
         self.stages = stages_for(baseline, space.kinds, space.file_system)
         self.lengths = choose_fault_lengths(baseline, space.longest_fault_seconds)
-        aimed_kinds = next((stage.kinds for stage in self.stages if stage.tries_single_faults), ())
-        if space.hands_over:
-            aimed_kinds += ("terminate",)
-        self.pool = BaselinePool(aimed_kinds if aims_at_requests else (), self.lengths, summary.points)
+        self.pool = (
+            self._create_pool() if aims_at_requests else BaselinePool((), self.lengths, summary.points)
+        )
         self.pool.add(baseline, space.shard)
         self.requests = RequestSearch(baseline, self.pool, space.shard)
         self.returns = Returns(pause_ms=self.lengths.long)
@@ -121,6 +122,13 @@ class Table(ABC):
     def runs_left(self) -> float:
         """Estimate the runs that ``steps`` has left. The number grows when a run reveals further requests."""
         return max(self.budget.expected_runs - self.budget.runs_made, 0)
+
+    def _create_pool(self) -> BaselinePool:
+        kinds = next((stage.kinds for stage in self.stages if stage.tries_single_faults), ())
+        if self.space.hands_over:
+            kinds += ("terminate",)
+        power_cut = next(iter(kinds_aimed_as("power-cut", self.space.kinds)), None)
+        return BaselinePool(kinds, self.lengths, self.summary.points, power_cut)
 
     def _alternate_with_storms(self, limit: Limit) -> None:
         first = next(self._storms, None)
@@ -301,6 +309,34 @@ class ExampleTable(Table):
             yield Step(self.protocol.one_at_quorum(), unlimited, adds_baselines=False)
             storms = PlanQueue(STORMS, islice(self._storms, len(self._seeds)))
             yield Step(storms, unlimited, adds_baselines=False)
+
+
+class QuickTable(Table):
+    """Only the main faults at each write: to a file, or in a request. There is no budget."""
+
+    def __init__(self, space: SearchSpace, summary: Summary) -> None:
+        super().__init__(space, summary, SearchBudget(runs=inf), partial(stream, 0))
+        summary.is_quick = True
+        self._at_requests = for_quick_verdict(
+            self.pool.at_requests, has_members=space.baseline.has_members, pause_ms=self.lengths.long
+        )
+
+    def steps(self) -> Iterator[Step]:
+        for stage in self._begin_stages():
+            if self.space.baseline.uses_files:
+                yield from stage.first_crashes(required=0)
+            if stage.has_requests:
+                source = AttemptQueue(REQUESTS, stage.attempts, Lookahead(self._at_requests))
+                yield Step(source, Uncharged(self.budget))
+
+    def runs_left(self) -> float:
+        return sum(not self.summary.points.is_made(attempt) for attempt in self._at_requests)
+
+
+def has_writes(space: SearchSpace) -> bool:
+    """Return whether a ``QuickTable`` has anything to aim at, in any shard."""
+    table = QuickTable(space._replace(shard=Shard()), Summary())
+    return any(next(step.allowed(), None) is not None for step in table.steps())
 
 
 class _StageSteps:

@@ -13,6 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from hashlib import blake2b
 from itertools import chain
 from types import (
     BuiltinFunctionType,
@@ -97,6 +98,28 @@ class Attributes(SimpleNamespace):
 
 def format_fields(fields: Mapping[Any, Any]) -> str:
     return f"({', '.join(f'{name}={value!r}' for name, value in fields.items())})"
+
+
+def digest_of(snapshot: object) -> int:
+    """Return a number that equal snapshots share in all processes, unless a list holds a set or a mapping."""
+    try:
+        text = _ordered_text(snapshot)
+    except ValueError:  # an integer has too many digits for a text
+        return 0
+    return int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=7).digest())
+
+
+def _ordered_text(snapshot: object) -> str:
+    """Return a text that does not depend on the order of sets and dictionaries."""
+    if isinstance(snapshot, Attributes):
+        return snapshot.__kind__.__name__ + _ordered_text(vars(snapshot))
+    if isinstance(snapshot, dict):
+        items = [f"{key!r}:{_ordered_text(value)}" for key, value in snapshot.items()]
+    elif isinstance(snapshot, set | frozenset):
+        items = list(map(repr, snapshot))
+    else:
+        return repr(snapshot)  # a log is long, so it gets no Python loop
+    return f"{{{','.join(sorted(items))}}}"
 
 
 def has_fields(value: object) -> bool:

@@ -148,6 +148,7 @@ def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> Non
     assert search(replace_atomically, 90, faults="kill,power-cut") == ""
     assert re.fullmatch(
         r"\S+ passed: 91 runs; faults that fired: kill, power-cut\n"
+        r"  runs by source: first run 1, crashes \d+, second crashes \d+, random \d+\n"
         r"  crashed at 10 of 10 points before and after writes and syncs\n"
         r"  left for a longer search: \d+ of 200 second crashes\n",
         capsys.readouterr().err,
@@ -195,7 +196,7 @@ def test_shards_divide_budget_and_fault_points_and_a_failure_replays_without_the
         tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files", "-vv"
     )
     covered = (
-        r"test_files\[False-shard[12]of2\]: 21 runs; .*\n(?:.*\n){2}  at writes, syncs and sends: kill 3 of 3"
+        r"test_files\[False-shard[12]of2\]: 21 runs; .*\n(?:.*\n){3}  at writes, syncs and sends: kill 3 of 3"
     )
     assert len(re.findall(covered, output)) == 2, output
     test, plan = re.findall(r"pytest '(\S+)' --tercet-replay '([^']+)'", output)[0]
@@ -247,7 +248,7 @@ def test_pass_reports_that_threads_were_preempted(capsys: pytest.CaptureFixture[
         work()
 
     assert search(program, 10, faults="none") == ""
-    assert capsys.readouterr().err.endswith("faults that fired: preempt\n")
+    assert "faults that fired: preempt\n" in capsys.readouterr().err
 
 
 def shut_down_in_a_second(_: list[int]) -> None:

@@ -6,6 +6,7 @@ import inspect
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
@@ -14,7 +15,9 @@ import hypothesis
 
 import tercet
 from tercet.sim.search.hypothesis_calls import is_rejection
+from tercet.sim.search.source_counts import SourceCounts
 
+from tests.support.sim.search.invocations import invoke
 from tests.support.sim.search.systems import on_asyncio, on_threads, on_trio
 
 CPU_SECONDS_MAX = 60
@@ -31,6 +34,7 @@ class Outcome(NamedTuple):
     runs: int  # until the first failure
     seconds: float  # CPU time, including shrinking
     error: Exception | None
+    sources: SourceCounts
 
     @property
     def faults(self) -> int:
@@ -58,12 +62,13 @@ def search(
             has_failed |= not is_rejection(error)  # the search goes on after a run that had nothing to check
             raise
 
+    sources = invoke(test, collects_summary=True).summary.sources
     begun = time.process_time()
     try:
         test()
     except Exception as error:
-        return Outcome(runs, time.process_time() - begun, error)
-    return Outcome(runs, time.process_time() - begun, None)
+        return Outcome(runs, time.process_time() - begun, error, sources)
+    return Outcome(runs, time.process_time() - begun, None, sources)
 
 
 @click.command(help=__doc__)
@@ -72,14 +77,18 @@ def search(
 @click.option("--fixed", is_flag=True, help="Run each correct version 500 times instead.")
 @click.option("--verbose", is_flag=True, help="Print the failure reports.")
 def main(pattern: str, seeds: int, fixed: bool, verbose: bool) -> None:
-    """Print a row for each system, and exit with 1 if a result is unexpected."""
+    """Print a row for each system and for each source, and exit with 1 if a result is unexpected."""
     is_met = True
+    runs: Counter[str] = Counter()
+    failures: Counter[str] = Counter()
     for name, system in SYSTEMS.items():
         if not re.search(pattern, name):
             continue
         click.echo(f"{name:36}", nl=False)
         for seed in range(1 if fixed else seeds):
             outcome = search(system, seed, fixed=fixed, examples=500 if fixed else 100)
+            runs += outcome.sources.runs
+            failures += outcome.sources.failures
             error = outcome.error
             result = "passes" if error is None else f"{outcome.faults} faults"
             click.echo(f" | {outcome.runs:4} runs {outcome.seconds:4.1f} s {result}", nl=False)
@@ -91,4 +100,6 @@ def main(pattern: str, seeds: int, fixed: bool, verbose: bool) -> None:
             if error is not None and (verbose or not is_expected):
                 click.echo("\n".join(["", f"{type(error).__name__}: {error}", *error.__notes__]))
         click.echo()
+    for source, count in runs.most_common():
+        click.echo(f"{source:36} {failures[source]:4} failures in {count:5} runs")
     sys.exit(not is_met)
