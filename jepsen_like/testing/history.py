@@ -91,12 +91,18 @@ def require_decided(verdict: Verdict) -> None:
 class _Rejection(NamedTuple):
     """What a state machine's method has raised on purpose."""
 
-    classes: frozenset[str]  # the names of its class and the bases; empty for a plain ``Rejected``
+    classes: frozenset[str]  # the names of its class and the bases; empty if any class matches
     text: str
 
     @classmethod
-    def of(cls, error: Rejected) -> _Rejection:
-        if isinstance(error, RpcError):  # a plain ``Rejected`` arrives as its message
+    def behind(cls, error: Rejected) -> _Rejection | None:
+        """Return the method's rejection that an error is or is caused by, or else None."""
+        if not is_raised_by_method(error):
+            # A wrapper has raised its own error. The model may raise that class, or the method's.
+            is_caused = any(map(is_raised_by_method, _causes(error)))
+            return cls(frozenset(), describe_error(error)) if is_caused else None
+        # A plain ``Rejected`` arrives as its message, and so does a class that the caller cannot read.
+        if isinstance(error, RpcError) or type(error) is Rejected:
             return cls(frozenset(), f"Rejected: {error}")
         return cls(frozenset(kind.__name__ for kind in type(error).__mro__), describe_error(error))
 
@@ -109,17 +115,21 @@ class _Rejection(NamedTuple):
 
 def _bug_behind(error: BaseException) -> str:
     """Return the text of a ``StateMachineError`` that an error is, contains or is caused by, or else ""."""
+    bugs = (cause for cause in _causes(error) if isinstance(cause, StateMachineError))
+    return next(map(describe_error, bugs), "")
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, the errors in it, and those after ``from``. A mere context may be an earlier call."""
     pending: list[BaseException | None] = [error]
     seen: set[int] = set()  # causes may form a cycle
     while pending:
         current = pending.pop()
-        if isinstance(current, StateMachineError):
-            return describe_error(current)
         if current is not None and id(current) not in seen:
             seen.add(id(current))
+            yield current
             pending.append(current.__cause__)
             pending += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-    return ""
 
 
 @dataclass
@@ -238,7 +248,7 @@ class History:
                 if isinstance(error, Rejected):
                     call.outcome = "fail"
                     call.returned = next(self._positions)
-                    call.rejection = _Rejection.of(error) if is_raised_by_method(error) else None
+                    call.rejection = _Rejection.behind(error)
                 raise
 
     def _record_invocation(

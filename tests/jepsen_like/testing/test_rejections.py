@@ -75,6 +75,7 @@ PLAIN = RpcRejected(Status.FAILED_PRECONDITION, "taken")
         (Taken(), tercet.Rejected, True),
         (Taken(), AssertionError, True),
         (PLAIN, Taken, True),
+        (tercet.Rejected("this program cannot read that Taken"), Taken, True),
         (Taken(), Closed, False),
         (Taken(), NameError, False),
     ],
@@ -92,6 +93,28 @@ def test_model_must_raise_a_matching_error(rejection, error, is_valid):
 def test_rejection_that_the_model_does_not_raise_is_a_violation(seat):
     with pytest.raises(tercet.PropertyViolation, match="-> Rejected: taken"):
         history_of(("book", seat, PLAIN)).check(Seats)
+
+
+@pytest.mark.parametrize("is_cause", [False, True])
+def test_rejection_of_a_wrapper_is_a_result_if_a_method_has_caused_it(is_cause):
+    def book(seat):
+        try:
+            raise_for_method(Taken())
+        except Taken as error:
+            if is_cause:
+                raise Closed from error
+            raise Closed  # noqa: B904 - as if the wrapper had made a second call
+
+    history = history_of(("book", 1, 10), ("book", 1, Taken()))
+    for seat in (1, 2):
+        history.check(Seats)
+        with suppress(Closed):
+            history.record_blocking(book, seat)
+    if is_cause:
+        with pytest.raises(tercet.PropertyViolation, match=r"book\(2\) -> Closed"):
+            history.check(Seats)
+    else:
+        history.check(Seats)
 
 
 def test_built_in_model_rejects_only_a_cas_that_does_not_match():
