@@ -33,8 +33,8 @@ class Callers:
 
     def __init__(self) -> None:
         self._by_sequence: dict[tuple[ClientSession, int], CallEvent] = {}
-        #: By ``CommandEvent.call_id``. None if two clusters have given the same ID to different calls.
-        self.by_id: dict[tuple[int, int], CallEvent | None] = {}
+        #: By ``CommandEvent.call_id``. The ID of a session is random, so it differs between clusters too.
+        self.by_id: dict[tuple[int, int], CallEvent] = {}
 
     @contextmanager
     def observing(self) -> Iterator[None]:
@@ -62,8 +62,8 @@ class Callers:
         original(session, message, session_id, sequences)
         for sequence in sequences:
             call = self._by_sequence.get((session, sequence))
-            if self.by_id.setdefault((session_id, sequence), call) is not call:
-                self.by_id[session_id, sequence] = None
+            if call is not None:
+                self.by_id[session_id, sequence] = call
 
 
 def merge_cluster_events(log: CallLog, recorder: ClusterRecorder, callers: Callers) -> list[TimelineEvent]:

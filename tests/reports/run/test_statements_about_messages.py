@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import random
 import re
 import socket
+import threading
+import time
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -110,6 +113,105 @@ class Programs:
             await self.send_rounds(host)
 
 
+class BlockingPrograms(Programs):
+    """The same programs with threads. Only the coroutine ``send`` is shared, which never suspends."""
+
+    def send_now(self, message, call):
+        async def call_now(data):
+            call(data)
+
+        with suppress(StopIteration):
+            self.send(message, call_now).send(None)
+
+    def read_socket(self, host, sock):
+        with sock, suppress(OSError):
+            while data := sock.recv(1000):
+                self.receive(host, data)
+
+    def accept(self, host):
+        with socket.create_server(("0.0.0.0", PORT)) as listener:
+            while True:
+                threading.Thread(target=self.read_socket, args=(host, listener.accept()[0])).start()
+
+    def send_rounds(self, host):
+        peers = [peer for peer in HOSTS if peer != host]
+        stream = None
+        with socket.socket(type=socket.SOCK_DGRAM) as sock, ExitStack() as streams:
+            while True:
+                time.sleep(self.world.random.uniform(0.1, 0.3))
+                number = next(self.rounds)
+                for peer in peers:
+                    message = Message(host, peer, f"udp{number}{host}")
+                    self.send_now(message, lambda data, peer=peer: sock.sendto(data, (peer, PORT)))
+                try:
+                    if stream is None:
+                        stream = streams.enter_context(
+                            socket.create_connection((peers[0], PORT), timeout=0.1)
+                        )
+                    self.send_now(Message(host, peers[0], f"tcp{number}{host}"), stream.sendall)
+                except OSError:
+                    stream = None
+
+    def run_node(self, host):
+        sock = socket.socket(type=socket.SOCK_DGRAM)
+        sock.bind(("0.0.0.0", PORT))
+        threading.Thread(target=self.read_socket, args=(host, sock)).start()
+        threading.Thread(target=self.accept, args=(host,)).start()
+        self.send_rounds(host)
+
+
+class AsyncioPrograms(Programs):
+    """The same programs on asyncio."""
+
+    async def read_socket(self, host, sock):
+        with sock, suppress(OSError):
+            while data := await asyncio.get_running_loop().sock_recv(sock, 1000):
+                self.receive(host, data)
+
+    async def listen(self, host, tasks):
+        sock = socket.socket(type=socket.SOCK_DGRAM)
+        sock.bind(("0.0.0.0", PORT))
+        sock.setblocking(False)
+        tasks.create_task(self.read_socket(host, sock))
+        with socket.create_server(("0.0.0.0", PORT)) as listener:
+            listener.setblocking(False)
+            while True:
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                tasks.create_task(self.read_socket(host, connection))
+
+    async def main(self, host, sockets):
+        loop = asyncio.get_running_loop()
+        peers = [peer for peer in HOSTS if peer != host]
+        stream = None
+        sock = sockets.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        sock.setblocking(False)
+        async with asyncio.TaskGroup() as tasks:
+            if host != WRITER:
+                tasks.create_task(self.listen(host, tasks))
+            while True:
+                await asyncio.sleep(self.world.random.uniform(0.1, 0.3))
+                number = next(self.rounds)
+                for peer in peers:
+                    message = Message(host, peer, f"udp{number}{host}")
+                    await self.send(message, partial(loop.sock_sendto, sock, address=(peer, PORT)))
+                try:
+                    if stream is None:
+                        stream = sockets.enter_context(socket.socket())
+                        stream.setblocking(False)
+                        await asyncio.wait_for(loop.sock_connect(stream, (peers[0], PORT)), 0.1)
+                    message = Message(host, peers[0], f"tcp{number}{host}")
+                    await self.send(message, partial(loop.sock_sendall, stream))
+                except OSError:
+                    stream.close()
+                    stream = None
+
+    def run_node(self, host):
+        with ExitStack() as sockets:
+            asyncio.run(self.main(host, sockets))
+
+    send_rounds = run_node
+
+
 def draw_plan(seed):
     rng = random.Random(seed)
 
@@ -178,7 +280,10 @@ def check_diagram(programs, diagram, is_delayed):
     ]
     messages = [Message(hosts[step.host], hosts[step.peer], texts[step.text]) for step in sends]
     programs.copies = Counter(messages)
-    assert set(messages) == set(programs.sends)
+    # A pause may suspend a thread between the entry in its log and its call.
+    returned = {message for message, send in programs.sends.items() if send.returned_at is not None}
+    assert returned <= set(messages) <= set(programs.sends)
+    assert set(messages) == set(programs.sends) or type(programs) is not Programs
     check_order(programs, messages)
     read_times = defaultdict(list)
     for message, step in zip(messages, sends, strict=True):
@@ -214,16 +319,16 @@ def check_story(programs, events, story, is_delayed):
     assert shown
     check_order(programs, shown)
     # Each message is shown, or counted in a gap.
-    assert sum(len(line.events) + line.omitted_before for line in story.lines) >= len(programs.sends)
+    assert sum(len(line.events) + line.omitted_before for line in story.lines) >= len(programs.copies)
 
 
-def check_run(seed):
+def check_run(seed, kind=Programs):
     """Check one run, and return the remarks of its messages."""
     programs = None
 
     async def test(world):
         nonlocal programs
-        programs = Programs(world)
+        programs = kind(world)
         for host in HOSTS:
             world.host(host, programs.run_node, host)
         world.host(WRITER, programs.send_rounds, WRITER)
@@ -231,6 +336,9 @@ def check_run(seed):
         raise AssertionError
 
     plan = draw_plan(seed)
+    if kind is not Programs:
+        # A thread returns from a send that a pause holds, so its log lacks the time when the message left.
+        plan = plan.replace("^send", "~send")
     result = run_test(test, WorldConfig(members=0, clients=0, limit=60), read_plan(plan), records_calls=True)
     assert type(result.error) is AssertionError, plan
     events = events_of(result)
@@ -261,3 +369,12 @@ def test_story_and_diagram_agree_with_the_logs_of_the_programs(seeds):
         "is down",
     ):
         assert situation in remarks
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", [BlockingPrograms, AsyncioPrograms])
+@pytest.mark.parametrize(
+    "seeds", [range(15), pytest.param(range(15, 100), marks=pytest.mark.nightly)], ids=["few", "many"]
+)
+def test_statements_hold_for_threads_and_asyncio(seeds, kind):
+    assert "read at" in " ".join(remark for seed in seeds for remark in check_run(seed, kind))

@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import json
 import logging
+import os
 import re
 import threading
 import time
@@ -650,6 +651,74 @@ def test_fault_at_a_call_to_an_embedded_member_names_the_method() -> None:
 
     report = report_of(lambda world: world.clients[0].run(visit), plan="0,pause@0+20:c1~return6:c1")
     assert "right before the request Call hall.visit of c1 returns" in report
+
+
+@pytest.mark.costly
+def test_report_says_that_a_failure_was_not_reproduced_on_ext4_only_after_such_a_run() -> None:
+    is_synced: list[bool] = []
+
+    def work() -> None:
+        if is_synced:
+            assert Path("log").exists()
+        with open("log", "w") as file:
+            os.fsync(file.fileno())  # ext4 also stores the directory's entry
+        time.sleep(0.05)
+        is_synced.append(True)
+        time.sleep(9)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        is_synced.clear()
+        world.host("a", work)
+        await trio.sleep(1)
+
+    run = partial(run_test, scenario, WorldConfig(members=0, clients=0, limit=60))
+    runs = (run(read_plan(f"{seed},posix,power-cut@100+20:a")) for seed in range(20))
+    failure = next(result for result in runs if result.error)
+    assert "The rules of ext4 and XFS are stricter" in format_failure(failure, [], failure)
+    shrunk = shrink(run, failure)
+    assert re.search("It needs a power cut, .* It was not\nreproduced", format_failure(shrunk, [], shrunk))
+
+
+@pytest.mark.costly
+def test_power_cut_in_the_middle_of_a_call_is_not_said_to_be_needed() -> None:
+    steps = []
+
+    def work() -> None:
+        time.sleep(0.1)
+        with open("log", "w") as file:
+            steps.append("begun")
+            os.fsync(file.fileno())  # a kill at this point would suffice
+            steps.append("ended")
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        steps.clear()
+        await world.host("a").run(work)
+        assert steps == ["begun", "ended"]
+
+    run = partial(run_test, scenario, WorldConfig(members=0, clients=0, limit=60))
+    shrunk = shrink(run, run(read_plan("0,crash-in-sync@10+2000:a=1")), kinds=["crash-in-sync"])
+    assert [fault.kind for fault in shrunk.plan.schedule] == ["crash-in-sync"]
+    assert "It needs a power cut" not in format_failure(shrunk, [], shrunk)
+
+
+@pytest.mark.costly
+def test_commands_of_two_clusters_are_not_attributed_to_the_other_caller() -> None:
+    async def visit(name: str) -> None:
+        async with tercet.member(name, machines=[Door]) as db:
+            await trio.sleep(2)
+            await db.call(Door.enter, Visitor(name))
+            await trio.sleep(1)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        for program in [world.host(name).start(visit, name) for name in "ab"]:
+            await program.wait()
+
+    result = run_test(
+        scenario, WorldConfig(members=0, clients=0, limit=60), read_plan("0"), records_calls=True
+    )
+    assert result.error is None
+    commands = [event for event in events_of(result) if isinstance(event, CommandEvent)]
+    assert sorted((command.host, command.client) for command in commands) == [("a", "a"), ("b", "b")]
 
 
 @pytest.mark.costly
