@@ -38,6 +38,7 @@ class TaskAttempt(NamedTuple):
     has_ended: bool = False
     is_interrupted: bool = False  # it was cancelled, or its ``held`` was lost
     error: BaseException | None = None
+    is_overdue: bool = False  # it has exceeded the ``timeout`` of its worker
 
 
 TASK_ATTEMPTS: Final = SimulationHook[TaskAttempt]()

@@ -239,6 +239,17 @@ class Fixtures:
         results = (definition.cached_result for definition in self._item._request._fixture_defs.values())
         return [result[0] for result in results if result is not None]
 
+    def teardowns(self) -> list[object]:
+        """Return the user's functions that run after the test: fixtures with ``yield``, and finalizers."""
+        finalizers = list(self._finalizers())
+        functions = []
+        for definition in self._item._request._fixture_defs.values():
+            finalizers += definition._finalizers
+            if inspect.isgeneratorfunction(definition.func):
+                functions.append(definition.func)
+        functions += filter(inspect.isroutine, finalizers)
+        return [function for function in functions if is_own_module(function.__module__ or "builtins")]
+
     @contextmanager
     def rejecting_lost_checks(self) -> Iterator[None]:
         """Reject a forked run, the body, if a fixture of a wider scope was meant to check its effects.

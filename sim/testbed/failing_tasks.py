@@ -23,8 +23,8 @@ from ..world.host import CURRENT_PROCESS
 from .client_calls import ADDRESS
 from .own_code import is_own, is_own_class
 
-#: A correct task gets the errors of Tercet among these during a deployment, or when its job is deleted.
-_OUTAGES: Final = (ConnectionError, Unavailable, OutcomeUnknown, Conflict, DatabaseFull)
+#: A correct task gets these during a deployment, or when its job is deleted.
+_CLUSTER_ERRORS: Final = (Unavailable, OutcomeUnknown, Conflict, DatabaseFull)
 
 
 @dataclass
@@ -32,16 +32,23 @@ class _Task:
     """The attempts of one job, or of one key of ``spread``. Times are virtual seconds."""
 
     started_at: dict[int, float] = field(default_factory=dict)  # of the running attempts, by token
+    timeouts: int = 0
     failures: int = 0
+    outages: int = 0  # the further attempts that have failed, but with an excuse
     last_error: str = ""  # a text, because an exception would keep the task's sockets open
     longest_failure: float = 0.0
     longest_interrupted: float = 0.0  # of the attempts that were cancelled or killed
-    is_excused: bool = False  # an attempt has returned, or has met an outage
+    has_returned: bool = False
+
+    def add_failure(self, text: str, seconds: float) -> None:
+        self.failures += 1
+        self.last_error = text
+        self.longest_failure = max(self.longest_failure, seconds)
 
     def always_fails(self, now: float) -> bool:
         """Return whether the task has failed, and no other attempt has come further than the failed ones."""
         durations = [self.longest_interrupted, *(now - start for start in self.started_at.values())]
-        return self.failures > 0 and not self.is_excused and max(durations) <= self.longest_failure
+        return self.failures > 0 and not self.has_returned and max(durations) <= self.longest_failure
 
 
 class FailingTasks:
@@ -60,30 +67,50 @@ class FailingTasks:
             task.started_at[attempt.token] = self._now()
             return
         seconds = self._now() - task.started_at.pop(attempt.token, self._now())
-        if attempt.is_interrupted or not CURRENT_PROCESS.get().alive:
+        error = attempt.error
+        is_killed = not CURRENT_PROCESS.get().alive
+        if attempt.is_overdue and not is_killed:
+            task.timeouts += 1
+            # A test of the timeout itself lets one attempt hang. So does a task that has finished its job.
+            if task.timeouts == 1 or (error is not None and _all_leaves(error, _is_imitated_outage)):
+                task.outages += 1
+            else:
+                task.add_failure("TimeoutError: the task has exceeded its timeout", seconds)
+        elif attempt.is_interrupted or is_killed:
             task.longest_interrupted = max(task.longest_interrupted, seconds)
-        elif attempt.error is None or _is_outage(attempt.error):
-            task.is_excused = True
+        elif error is None:
+            task.has_returned = True
+        elif _all_leaves(error, _is_outage):
+            task.outages += 1
         else:
-            task.failures += 1
-            task.last_error = _describe(only_leaf(attempt.error))
-            task.longest_failure = max(task.longest_failure, seconds)
+            task.add_failure(_describe(only_leaf(error)), seconds)
 
     def require_progress(self) -> None:
         """Raise ``AssertionError`` if a task has failed in each attempt."""
         for name, task in self._tasks.items():
             if task.always_fails(self._now()):
-                attempts = "its only attempt" if task.failures == 1 else f"all {task.failures} attempts"
+                count = task.failures + task.outages
+                attempts = "its only attempt" if count == 1 else f"all {count} attempts"
                 raise AssertionError(
                     f"without any fault, {name} has failed in {attempts}, with {task.last_error}\n"
-                    "To imitate an outage, raise ConnectionError or a class of your own."
+                    "To imitate an outage, raise ConnectionError() or a class of your own."
                 )
 
 
-def _is_outage(error: BaseException) -> bool:
+def _all_leaves(error: BaseException, condition: Callable[[BaseException], bool]) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return all(map(_is_outage, error.exceptions))
-    return isinstance(error, _OUTAGES) or is_own_class(type(error))
+        return all(_all_leaves(child, condition) for child in error.exceptions)
+    return condition(error)
+
+
+def _is_outage(error: BaseException) -> bool:
+    return isinstance(error, _CLUSTER_ERRORS) or _is_imitated_outage(error)
+
+
+def _is_imitated_outage(error: BaseException) -> bool:
+    # The error of a real connection, such as one to a wrong port, has a number.
+    is_raised_by_hand = isinstance(error, ConnectionError) and error.errno is None
+    return is_raised_by_hand or is_own_class(type(error))
 
 
 def _describe(error: BaseException) -> str:

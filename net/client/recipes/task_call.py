@@ -19,12 +19,14 @@ from .task_log import TaskLog
 async def call_task(
     task: Callable[[], Awaitable[object]], name: str, held: LockHandle, scope: trio.CancelScope, *,
     world: World, log: TaskLog, on_failure: Callable[[ExceptionGroup[Exception]], None],
+    is_overdue: Callable[[], bool] = lambda: False,
 ) -> None:  # fmt: skip
     """Run ``task`` in ``scope``. If it has a bug, a simulated test fails.
 
     Args:
         name: The words for the task in a message.
         on_failure: Receives the exceptions of the task, also if a cancellation then propagates.
+        is_overdue: Returns whether the task has exceeded its timeout.
 
     Raises:
         TypeError: The task is not async.
@@ -46,5 +48,5 @@ async def call_task(
             world.report_bug(name, only_leaf(group))
     finally:
         is_interrupted = not has_returned and (error is None or held.lost)
-        TASK_ATTEMPTS.send(TaskAttempt(name, held.revision, True, is_interrupted, error))
+        TASK_ATTEMPTS.send(TaskAttempt(name, held.revision, True, is_interrupted, error, is_overdue()))
         del error  # its traceback refers to this frame

@@ -16,16 +16,19 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from traceback import walk_stack
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from ...world.host import CURRENT_PROCESS, Process
-from ..own_code import is_own
+from ..own_code import is_own, is_own_globals
 from .contents import ABSENT, Contents, References
 from .uses import Owner, ProgramUses, TestUses, modules_of_test, own_variables
+
+_CachedFunction: Final = type(cache(int))
 
 
 class _Namespace:
@@ -107,10 +110,12 @@ class VariableResets(trio.abc.Instrument):
 
     Attributes:
         kept: The changed variables that hosts have shared, or that a crash did not or would not reset.
+        teardowns: The functions that tear the test's fixtures down, which may check a variable.
     """
 
     def __init__(self, test_host: str, log: Callable[[str, str], None]) -> None:
         self.kept: set[str] = set()
+        self.teardowns: list[object] = []
         self._test_host = test_host
         self._log = log
         self._test: object = None
@@ -119,6 +124,8 @@ class VariableResets(trio.abc.Instrument):
         self._uses = ProgramUses(self._add_variable, self._namespace_of)
         self._namespaces: dict[int, _Namespace] = {}  # by the ``id`` of the owner
         self._variables: dict[tuple[int, str], _Variable] = {}
+        #: The user's functions with ``functools.cache`` and their first statistics, by name.
+        self._caches: dict[str, tuple[Any, object]] = {}
         self._references: References | None = None  # of all followed variables; None until there is one
         self._running: Process | None = None  # since the last comparison
         #: The writers whose changes no crash has handled yet, as in ``_Variable.writers``.
@@ -170,6 +177,9 @@ class VariableResets(trio.abc.Instrument):
         self._variables[id(owner), name] = _Variable(
             namespace, name, initial, initial if is_followed else None
         )
+        if _is_own_cache(initial.value):
+            function: Any = initial.value
+            self._caches[f"{function.__module__}.{function.__qualname__}"] = (function, function.cache_info())
 
     def _add_new_variables(self) -> None:
         for namespace in self._namespaces.values():
@@ -244,6 +254,9 @@ class VariableResets(trio.abc.Instrument):
         for variable in self._resettable(lambda *_: True):
             variable.reset()
         self.kept.update(str(variable) for variable in self._variables.values() if variable.is_changed)
+        # A cache does not show its entries, so nothing can tell whether it is safe to clear.
+        self.kept.update(name for name, (cached, info) in self._caches.items() if cached.cache_info() != info)
+        self._caches.clear()
         self._variables.clear()
         self._writers.clear()
         self._references = None
@@ -266,13 +279,18 @@ class VariableResets(trio.abc.Instrument):
 
     def _without_those_of_test(self, variables: Iterable[_Variable]) -> list[_Variable]:
         owners = [namespace.owner for namespace in self._namespaces.values()]
-        test = TestUses(self._test, self._callers, owners, self._uses.entry_points)
+        test = TestUses([self._test, *self.teardowns], self._callers, owners, self._uses.entry_points)
         # A test module may have imported the object of another module's variable.
         shared = [one.initial for one in self._variables.values() if one.namespace.is_of_test]
         parts = test.parts.union(*(contents.parts for contents in shared))
         return [
             one for one in variables if one.name not in test.names and parts.isdisjoint(one.initial.parts)
         ]
+
+
+def _is_own_cache(value: Any) -> bool:
+    """Return whether a value is one of the user's functions with ``functools.cache`` or ``lru_cache``."""
+    return type(value) is _CachedFunction and is_own_globals(getattr(value.__wrapped__, "__globals__", {}))
 
 
 def _has_crashed(process: Process, main: Process | None) -> bool:

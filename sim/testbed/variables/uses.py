@@ -30,6 +30,8 @@ Owner: TypeAlias = dict[str, Any] | type
 
 #: How many other objects a search looks into for functions and classes, such as the routes of an app.
 _OBJECTS_MAX: Final = 1000
+#: The functions that take the name of a variable as a string.
+_ACCESSORS: Final = frozenset({"getattr", "setattr", "patch"})
 _WRAPPERS: Final = (MethodType, partial, staticmethod, classmethod, property, CellType)
 
 
@@ -112,7 +114,7 @@ class TestUses:
     A function counts only if the test calls it, because the test also names the functions that it starts.
 
     Args:
-        test: The test function, or a wrapper of it.
+        functions: The test function or a wrapper of it, and the functions that tear its fixtures down.
         callers: The code and the globals of the user's functions that have started the run.
         owners: The owners of the programs' variables.
         entry_points: The code that has been started as a program.
@@ -126,7 +128,7 @@ class TestUses:
 
     def __init__(
         self,
-        test: object,
+        functions: Iterable[object],
         callers: Iterable[tuple[CodeType, dict[str, Any]]],
         owners: Iterable[Owner],
         entry_points: Collection[CodeType],
@@ -143,7 +145,7 @@ class TestUses:
             self._add_code(code)
             self._add_owner(variables)
         resolved: set[tuple[int, str]] = set()
-        pending = [test]
+        pending = list(functions)
         while pending:
             _search(pending, self._visit)
             found = {key: value for key, value in self._used_variables() if key not in resolved}
@@ -186,6 +188,11 @@ class TestUses:
         if code not in self._entry_points:
             self._mentioned.update(code.co_names, code.co_freevars)
             self._called.update(_called_names(code))
+            # ``patch("shop.send", fake)`` puts the test's own data into a variable, even into a function.
+            if not _ACCESSORS.isdisjoint(code.co_names):
+                quoted = [text.rpartition(".")[2] for text in code.co_consts if isinstance(text, str)]
+                self._mentioned.update(quoted)
+                self._called.update(quoted)
             for inner in _inner_code(code):
                 self._add_code(inner)
 

@@ -6,12 +6,15 @@ import sys
 import time
 from importlib import import_module
 from textwrap import dedent
+from unittest import mock
 
 import pytest
 import trio
 
 import tercet
 from tercet.sim.testbed.world import WorldControl
+
+from tests.support.user_pytest import run_pytest
 
 PROGRAMS = """
 import trio
@@ -223,6 +226,70 @@ def test_variable_that_the_test_reads_is_kept_and_named(define, way):
     # As a caller of the run, this function would make all three ways count.
     runs = {"name": by_name, "function": by_function, "alias": by_alias}
     assert run_in_other_thread(runs[way]) == (2, {"ballots.VOTES"})
+
+
+@pytest.mark.parametrize("fake", ["function", "object"])
+def test_fake_that_the_test_patches_in_keeps_its_data(define, fake):
+    crash = reads_around_a_crash(define(WITH_LIST).serve)
+
+    class Spy(list):
+        def __call__(self):
+            self.append(1)
+
+    async def test(world):
+        calls = Spy()
+        with mock.patch("ballots.write", calls if fake == "object" else lambda: calls.append(1)):
+            await crash(world)
+        return len(calls)
+
+    assert run_in_other_thread(test)[0] == 2
+
+
+@pytest.mark.costly
+def test_teardown_of_a_fixture_finds_what_a_host_has_written(tmp_path):
+    (tmp_path / "ballots.py").write_text(WITH_LIST + PROGRAMS)
+    source = """
+        import ballots, pytest, tercet
+
+        def check():
+            count = ballots.read()
+            ballots.VOTES.clear()
+            assert count == 1
+
+        @pytest.fixture
+        def with_yield():
+            yield
+            check()
+
+        @pytest.fixture
+        def with_finalizer(request):
+            request.addfinalizer(lambda: check())
+
+        @tercet.simulate(faults="none", seeds=0)
+        async def test_yield(world, with_yield):
+            await world.host("a").run(ballots.save)
+
+        @tercet.simulate(faults="none", seeds=0)
+        async def test_finalizer(world, with_finalizer):
+            await world.host("a").run(ballots.save)
+        """
+    (tmp_path / "test_ballots.py").write_text(dedent(source))
+    assert "2 passed" in run_pytest(tmp_path)
+
+
+def test_own_cached_function_is_named_if_the_run_has_used_it(define):
+    module = define("""
+        from functools import cache
+        from urllib.parse import urlsplit
+        @cache
+        def store():
+            return []
+        @cache
+        def unused(): ...
+        write = lambda: store().append(urlsplit("/") or unused())
+        read = lambda: len(store())
+        """)
+    assert run(reads_around_a_crash(module.serve)) == ([0, 1], {"ballots.store"})
 
 
 def run_in_other_thread(test):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -93,6 +94,42 @@ def test_run_goes_on_only_for_a_program_that_can_begin(state, seconds):
     assert world.now - returned_at == pytest.approx(seconds)
 
 
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+@pytest.mark.parametrize("remedy", [None, "heal", "stop"])
+def test_program_must_not_wait_for_its_host_until_the_end(fault, remedy):
+    async def test(world):
+        host = world.host("a")
+        with ExitStack() as stack:
+            handle = getattr(world, fault)(host)
+            if remedy == "heal":
+                stack.enter_context(handle)
+            program = host.start(trio.sleep_forever)
+            await trio.sleep(1)
+        if remedy == "stop":
+            await program.stop()
+
+    if remedy is None:
+        with pytest.raises(ValueError, match="sleep_forever has never run, because its host a"):
+            tercet.SimulatedWorld(1).run(test)
+    else:
+        tercet.SimulatedWorld(1).run(test)
+
+
+@pytest.mark.parametrize("seconds_after_boot", [0, 1])
+@pytest.mark.parametrize("fault", ["kill", "power-cut"])
+def test_program_whose_host_crashes_at_once_begins_only_after_the_restart(fault, seconds_after_boot):
+    async def test(world):
+        host = world.host("a")
+        if seconds_after_boot:
+            await trio.sleep(seconds_after_boot)
+        program = host.start(lambda: world.now)
+        with world.inflict(fault, host):
+            await trio.sleep(5)
+        return await program.wait()
+
+    assert tercet.SimulatedWorld(1).run(test) >= 5
+
+
 class Mail(tercet.StateMachine):
     letters: tercet.JobTable[int, str]
 
@@ -128,6 +165,30 @@ def test_task_that_always_fails_fails_a_run_without_faults(block, has_fault):
             world.run(test)
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("is_on_purpose", [False, True])
+def test_job_that_always_exceeds_its_timeout_fails_a_run_without_faults(is_on_purpose):
+    async def hang(*_):
+        try:
+            await trio.sleep_forever()
+        finally:
+            if is_on_purpose:
+                raise ConnectionError
+
+    async def test(world):
+        async with tercet.connect() as db:
+            await db.call(Mail.post)
+            async with db.work(Mail.letters, hang, slots=1, timeout=1):
+                await trio.sleep(5)
+
+    world = tercet.SimulatedWorld(1, members=1, machines=[Mail])
+    if is_on_purpose:
+        world.run(test)
+    else:
+        with pytest.raises(AssertionError, match=r"all \d+ attempts, .*exceeded its timeout"):
+            world.run(test)
+
+
 class CarrierIsDown(Exception):
     pass
 
@@ -145,6 +206,11 @@ BUG = json.JSONDecodeError("bad", "", 0)
         ([BUG, None], False),
         ([None, BUG], False),
         ([ConnectionRefusedError()], False),
+        ([ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")], True),
+        ([ConnectionError(), BUG], True),
+        ([("overdue", 1)], False),
+        ([("overdue", 1), ("overdue", 1)], True),
+        ([("overdue", 1), ("overdue", 1), None], False),
         ([ExceptionGroup("", [CarrierIsDown()])], False),
         ([tercet.Unavailable()], False),
         ([tercet.OutcomeUnknown()], False),
@@ -165,13 +231,17 @@ def test_task_fails_unless_an_attempt_gets_further_or_meets_an_outage(attempts, 
             await trio.sleep(seconds)
             if ending == "cancelled":
                 tasks.add(TaskAttempt("the task", token, has_ended=True, is_interrupted=True))
+            elif ending == "overdue":  # its thread has called ``held.check``
+                tasks.add(
+                    TaskAttempt("the task", token, True, True, tercet.Conflict("lost"), is_overdue=True)
+                )
             elif ending != "running":
                 tasks.add(TaskAttempt("the task", token, has_ended=True, error=ending))
         return tasks
 
     tasks = tercet.SimulatedWorld(1).run(test)
     if fails:
-        with pytest.raises(AssertionError, match="the task has failed in its only attempt"):
+        with pytest.raises(AssertionError, match=r"the task has failed in (its only|all 2) attempt"):
             tasks.require_progress()
     else:
         tasks.require_progress()
