@@ -65,7 +65,7 @@ def project_classes() -> list[tuple[str, set[str]]]:
         (name, set(re.findall(r"\w+", bases)))
         for package in ("core", "jepsen_like", "net", "reports", "sim")
         for path in (ROOT / package).rglob("*.py")
-        for name, bases in re.findall(r"\n *class (\w+)([^:]*):", path.read_text(encoding="utf-8"))
+        for name, bases in re.findall(r"\n *class (\w+)(\([^:]*|):", path.read_text(encoding="utf-8"))
     ]
 
 

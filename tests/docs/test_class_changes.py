@@ -44,13 +44,25 @@ def moved(old: Any, new: Any) -> Example:
     return Example(fields[0], fields[1], {1: 2}, prepare=lambda self: self.data.update({1: 2}))
 
 
-def with_command(function: Any) -> dict[str, Any]:
+def with_command(function: Any, **formerly: str) -> dict[str, Any]:
     function.__name__ = "pay"
-    return holding(int, 1, pay=tercet.command(function))
+    return holding(int, 1, pay=tercet.command(formerly=formerly)(function))
+
+
+def set_timer(machine: Any) -> None:
+    machine.set_timer("pay", 60, machine.pay, 1)
+
+
+def taking(kind: Any) -> dict[str, Any]:
+    def pay(self: Any, amount: Any) -> None: ...
+
+    pay.__annotations__["amount"] = kind
+    return with_command(pay)
 
 
 ONE = holding(int, 1)
 State = enum("NEW PAID")
+Aliased = enum({"NEW": 1, "SETTLED": 2, "PAID": 2})
 Noted = make_dataclass("Noted", [("price", int), ("note", str, "old")], frozen=True)
 NewDefault = make_dataclass("Noted", [("price", int), ("note", str, "new")])
 Cost = make_dataclass("Cost", [("cost", int)])
@@ -78,19 +90,42 @@ EXAMPLES = {
         new_members(State, enum({"PAID": 2, "CANCELLED": 3, "NEW": 1})),
         new_members(enum("NEW PAID", StrEnum), enum("PAID CANCELLED NEW", StrEnum)),
     ],
-    "Rename an enum member": [new_members(State, enum("NEW SETTLED"), "SETTLED")],
+    "Rename an enum member": [
+        new_members(State, enum("NEW SETTLED"), "SETTLED")._replace(
+            expected=Aliased.SETTLED, remedy=holding(Aliased | None, None)
+        )
+    ],
     "Remove an enum member": [
         new_members(State, enum("NEW"), "NEW", convert=lambda old: 1),
         new_members(State, enum("NEW CANCELLED PAID"), convert={1: 1, 2: 3}.get),
     ],
-    "Change the parameters of a command": [
+    "Add a parameter with a default": [
         Example(
-            with_command(lambda self: 1),
             with_command(lambda self, amount: 1),
+            with_command(lambda self, tip=0, amount=0: 1),
             1,
-            remedy=with_command(lambda self, amount=0: 1),
-            prepare=lambda self: self.set_timer("pay", 60, self.pay),
-        ),
+            prepare=set_timer,
+        )
+    ],
+    "Rename a parameter": [
+        Example(
+            with_command(lambda self, amount: 1),
+            with_command(lambda self, cents: 1),
+            1,
+            remedy=with_command(lambda self, cents: 1, cents="amount"),
+            prepare=set_timer,
+        )
+    ],
+    "Change the type of a parameter": [
+        Example(
+            taking(Euros),
+            taking(Cost),
+            1,
+            remedy={"version": 2, "convert": conversion(Cost, 2, lambda old: {"cost": old["price"]})},
+            prepare=lambda self: self.set_timer("pay", 60, self.pay, Euros(1)),
+        )
+    ],
+    "Rename the class of an event": [
         Example(
             holding(int, 1, events=(Euros,)),
             holding(int, 1, events=(Cost,)),

@@ -45,7 +45,7 @@ def test_guide_commands_work_on_a_member_without_the_class(cluster: Cluster) -> 
 @pytest.mark.costly
 def test_tercetctl_pages_prints_json_and_explains_errors(cluster: Cluster) -> None:
     first = json.loads(ctl(cluster, "machine timers shop --limit 1 -w json"))
-    assert first["timers"][0]["arguments"] == ["bob", 2]
+    assert first["timers"][0]["arguments"] == {"user": "bob", "number": 2}
     assert 3000 < first["timers"][0]["due"] - time.time() < 3610
     assert '"expire/ann"' in ctl(cluster, f"machine timers shop --after {first['next']}")
     assert ctl(cluster, "machine events shop --limit 1").endswith("Continue with --after 2\n")

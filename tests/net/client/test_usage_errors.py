@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, make_dataclass
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import pytest
 
@@ -40,14 +40,14 @@ class Journal(tercet.StateMachine):
 
 
 class OutdatedJournal(tercet.StateMachine, name="journal"):
-    """Expects other result types than the cluster returns."""
+    """Lacks the results that the cluster returns."""
 
     @tercet.command
-    def post(self) -> str:
+    def post(self) -> Literal[2]:
         raise NotImplementedError
 
     @tercet.query
-    def count(self) -> str:
+    def count(self) -> Literal[2]:
         raise NotImplementedError
 
 
@@ -138,7 +138,7 @@ def test_entry_that_was_never_written_is_not_reported_as_removed() -> None:
     with_client(test)
 
 
-def test_result_of_another_type_is_a_rejection_only_for_a_query() -> None:
+def test_result_that_the_caller_lacks_is_a_rejection_only_for_a_query() -> None:
     """The command has run, and ``Rejected`` would promise that it had no effect."""
 
     async def test(db: tercet.Client) -> None:

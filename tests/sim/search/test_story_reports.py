@@ -142,7 +142,7 @@ def test_story_has_the_timer_and_the_row_of_the_assertion_among_many_commands() 
 
     report = report_of(scenario, members=1)
     assert "runs hall.sell('A30', True) for test; hall.seats['A30']: absent -> 'sold'; sets timer" in report
-    assert "timer expire/A30 runs hall.expire('A30'); hall.seats['A30']: 'sold' -> deleted" in report
+    assert "timer expire/A30 runs hall.expire(seat='A30'); hall.seats['A30']: 'sold' -> deleted" in report
     assert "cancels timer expiry/A30, which was not set before" in report
     assert "hall/" not in report
     assert len(report.splitlines()) < LINES_MAX + 15

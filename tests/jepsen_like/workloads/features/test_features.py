@@ -1,5 +1,6 @@
 """Feature workloads accept the shipped code and detect planted bugs."""
 
+import gc
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -294,7 +295,11 @@ def test_member_that_loops_forever_ends_the_run_with_its_stack(monkeypatch: pyte
 
     monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.0)
     monkeypatch.setattr(Lessor, "detach", spin)
-    outcome, _ = run_workload("leases", nodes=1)
+    gc.disable()  # in a process that has run many tests, one collection can take as long as that limit
+    try:
+        outcome, _ = run_workload("leases", nodes=1)
+    finally:
+        gc.enable()
     assert outcome.violations[0].cause() == ("liveness", "bounded step")
     assert "in spin" in outcome.reason
 

@@ -140,7 +140,7 @@ async def test_no_mirror_crosses_a_conversion(world):
 @on_one_member(Shop)
 async def test_other_key_type_is_not_misread(world):
     async with tercet.connect(timeout=2) as db:
-        with pytest.raises(tercet.Unavailable, match="is stored as str, but the class declares int"):
+        with pytest.raises(tercet.Unavailable, match="is str for the sender, but int key"):
             await db.mirror(OtherType.prices).__aenter__()
 
 
