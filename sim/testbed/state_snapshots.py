@@ -1,6 +1,6 @@
 """Take snapshots of the state that a program has exposed.
 
-A *snapshot* is plain data. Comparing two runs none of the program's code and never raises, so it shows
+A snapshot is plain data. Comparing two runs none of the program's code and never raises, so it shows
 whether a step has changed the state. ``state_copies`` makes the objects for an invariant from it.
 
 A snapshot has no reference to a mutable object of the program. It would otherwise change with the program,
