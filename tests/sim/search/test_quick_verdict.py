@@ -92,15 +92,16 @@ def baseline() -> SimulationResult:
 
 
 @pytest.mark.parametrize("has_members", [True, False])
-def test_task_is_stopped_at_its_awaits_and_paused_at_two_writes(
+def test_task_is_stopped_at_its_awaits_and_paused_at_its_first_write(
     baseline: SimulationResult, has_members: bool
 ) -> None:
     space = SearchSpace(replace(baseline, has_members=has_members), ("pause",), hands_over=True)
     table = QuickTable(space, Summary())
     attempts = [proposal.subject for step in table.steps() for proposal in step.allowed()]
     others = [(item.name, item.points[0].io.event) for item in attempts if not item.is_main]
-    assert {name for name, event in others if event == "await"} == {"SIGTERM", "long pause"}
-    assert [name for name, event in others if event != "await"] == ["long pause"] * (2 if has_members else 0)
+    at_awaits = [name for name, event in others if event == "await"]
+    assert sorted(at_awaits) == ["SIGTERM", "SIGTERM", "long pause"]
+    assert [name for name, event in others if event != "await"] == (["long pause"] if has_members else [])
     assert table.runs_left() == len(attempts)
 
 
