@@ -31,7 +31,7 @@ class ListedSteps(Table):
     """A table with a budget of 8 runs."""
 
     def __init__(self) -> None:
-        super().__init__(SearchSpace(result_of(TestPlan()), ()), Summary(), SearchBudget(runs=8), Random(0))
+        super().__init__(SearchSpace(result_of(TestPlan()), ()), Summary(), SearchBudget(runs=8), Random)
         self.listed: list[Step] = []
         self.announced: list[list[int]] = []
 
