@@ -1,6 +1,6 @@
 """Take snapshots of the state that a program has exposed.
 
-A *snapshot* is plain data. Comparing two runs none of the program's code and never raises, so it shows
+A snapshot is plain data. Comparing two runs none of the program's code and never raises, so it shows
 whether a step has changed the state. ``state_copies`` makes the objects for an invariant from it.
 
 A snapshot has no reference to a mutable object of the program. It would otherwise change with the program,
@@ -10,9 +10,10 @@ and would keep objects such as sockets open.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from hashlib import blake2b
 from itertools import chain
 from types import (
     BuiltinFunctionType,
@@ -97,6 +98,28 @@ class Attributes(SimpleNamespace):
 
 def format_fields(fields: Mapping[Any, Any]) -> str:
     return f"({', '.join(f'{name}={value!r}' for name, value in fields.items())})"
+
+
+def digest_of(snapshot: object) -> int:
+    """Return a number that equal snapshots share in all processes, unless a list holds a set or a mapping."""
+    try:
+        text = _ordered_text(snapshot)
+    except ValueError:  # an integer has too many digits for a text
+        return 0
+    return int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=7).digest())
+
+
+def _ordered_text(snapshot: object) -> str:
+    """Return a text that does not depend on the order of sets and dictionaries."""
+    if isinstance(snapshot, Attributes):
+        return snapshot.__kind__.__name__ + _ordered_text(vars(snapshot))
+    if isinstance(snapshot, dict):
+        items = [f"{key!r}:{_ordered_text(value)}" for key, value in snapshot.items()]
+    elif isinstance(snapshot, set | frozenset):
+        items = list(map(repr, snapshot))
+    else:
+        return repr(snapshot)  # a log is long, so it gets no Python loop
+    return f"{{{','.join(sorted(items))}}}"
 
 
 def has_fields(value: object) -> bool:
@@ -196,11 +219,11 @@ class Snapshots:
                 return method
         return self._method_for_objects(kind)
 
-    def _method_for_objects(self, kind: type) -> Callable[[Any], Any]:
+    def _method_for_objects(self, kind: Any) -> Callable[[Any], Any]:
         is_own = is_own_class(kind)
         is_value = compares_by_value(kind) and not issubclass(kind, SimpleNamespace)
         # Only a plain, mutable object of the user's can be rebuilt from its attributes and is shown as them.
-        is_plain = is_own and not issubclass(kind, Hashable) and not _has_native_state(kind)
+        is_plain = is_own and kind.__hash__ is None and not _has_native_state(kind)
         if is_value and not is_plain:
             # The finalizer of a copy might release what the original still uses.
             return Opaque.of if hasattr(kind, "__del__") else self._once(self._take_reduced)

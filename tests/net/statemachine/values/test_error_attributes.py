@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from decimal import Decimal
 from math import nan
 from typing import Any
 
+import attrs
 import msgspec
 import pytest
 
@@ -70,6 +72,14 @@ def test_annotation_does_not_excuse_another_value(kind: Any, value: Any) -> None
         encode_rejection(error_of(declined(value=kind), value=value))
 
 
+@pytest.mark.parametrize("declare", [dataclass(slots=True), attrs.define, attrs.frozen])
+def test_attribute_in_a_slot_arrives(declare: Any) -> None:
+    kind = declare(declined(owed=Decimal))
+    received = receive(kind(owed=Decimal("1.10")), kind)
+    assert (type(received), received.owed) == (kind, Decimal("1.10"))
+    assert not hasattr(receive(kind.__new__(kind), kind), "owed")
+
+
 class Short(tercet.Rejected):
     hint: Undefined  # noqa: F821
     missing: Decimal
@@ -117,3 +127,4 @@ def test_outcome_of_an_earlier_build_has_no_types() -> None:
     sent = msgspec.json.decode(encode_rejection(error_of(own, reason=REASON.FRAUD, count=1)))
     del sent["types"]
     assert vars(receive(msgspec.json.encode(sent).decode(), own)) == {"reason": REASON.FRAUD, "count": 1}
+    assert receive(msgspec.json.encode(sent).decode(), declined(reason=str)).reason == REASON.FRAUD.value
