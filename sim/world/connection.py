@@ -220,7 +220,10 @@ class Pipe:
         TCP keeps the order and discards duplicates. It loses data only if the connection breaks.
         """
         normal_arrival = max(self.last_arrival, sent_at + self.link.delay())
-        if fault.action == "delay":
+        if fault.action == "delay" and not self.link.adds_up_delays:
+            # A storm delays dozens of messages on one connection, and their sum would outlast the healing.
+            self._launch(sent_at, data, fin=False, not_before=sent_at + self.link.delay() + fault.delay)
+        elif fault.action == "delay":
             self._launch(sent_at, data, fin=False, not_before=normal_arrival + fault.delay)
         elif fault.action == "hold":
             # The data counts as sent later, so ``discard_after`` removes it if the sender dies before then.

@@ -61,6 +61,7 @@ class Link:
     __slots__ = (
         "_engine",
         "_waiting",
+        "adds_up_delays",
         "bytes_per_second",
         "clogged",
         "cut",
@@ -99,6 +100,7 @@ class Link:
         self.mtu = 0  # a segment with more bytes is lost, also when it is retransmitted; 0: no limit
         self.split_rate = 0.0  # probability that a delivery is split in two
         self.payload = b""  # of the message that ``announce`` is reporting
+        self.adds_up_delays = True  # the delay of a TCP message counts from the arrival of the one before
         self.cut = 0
         self.clogged = 0
         self.proxy: Any = None  # a ``sim.world.message_proxy.Proxy`` that intercepts new connections

@@ -240,3 +240,30 @@ def test_replay_rejects_a_storm_with_an_unknown_server() -> None:
     invoke(test, replay_plan_text=f"{HEAD}:drop=1")
     with pytest.raises(ValueError, match=r"storm: .*'c'"):
         test()
+
+
+def test_delays_of_a_storm_on_one_connection_end_with_the_healing() -> None:
+    received = bytearray()
+
+    async def receive(stream: trio.SocketStream) -> None:
+        async for data in stream:
+            received.extend(data)
+
+    async def send() -> None:
+        await trio.sleep(0.1)
+        stream = await trio.open_tcp_stream("b", 7)
+        for _ in range(20):
+            await stream.send_all(b"x")
+            await trio.sleep(0.01)
+        await trio.sleep_forever()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("b", trio.serve_tcp, receive, 7)
+        world.host("a", send)
+        await trio.sleep(0.5)
+        await world.wait_until_healed()
+        await trio.sleep(0.1)
+
+    result = run_test(test, CONFIG, read_plan(f"{HEAD}:delay=100"))
+    assert result.error is None
+    assert len(result.storm_faults) == len(received) == 20
