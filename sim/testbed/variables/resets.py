@@ -17,8 +17,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import takewhile
 from traceback import walk_stack
-from types import CodeType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, Final
 
 import trio
@@ -134,7 +135,9 @@ class VariableResets(trio.abc.Instrument):
     def set_test(self, test: object) -> None:
         """Note the test function. The user's functions on the stack belong to the test too."""
         self._test = test
-        frames = [frame for frame, _ in walk_stack(sys._getframe()) if is_own(frame)]
+        # A worker of pytest-xdist starts in a ``__main__`` without a file, which looks like the user's code.
+        stack = takewhile(_is_inside_pytest_hook, (frame for frame, _ in walk_stack(sys._getframe())))
+        frames = list(filter(is_own, stack))
         self._callers = [(frame.f_code, frame.f_globals) for frame in frames]
         modules = [*modules_of_test(test), *(frame.f_globals for frame in frames)]
         self._test_modules = {str(module.get("__name__")) for module in modules}
@@ -286,6 +289,11 @@ class VariableResets(trio.abc.Instrument):
         return [
             one for one in variables if one.name not in test.names and parts.isdisjoint(one.initial.parts)
         ]
+
+
+def _is_inside_pytest_hook(frame: FrameType) -> bool:
+    """Return False for the frame that calls a hook of pytest. No frame outside that belongs to a test."""
+    return frame.f_globals.get("__package__") != "pluggy"
 
 
 def _is_own_cache(value: Any) -> bool:
