@@ -161,7 +161,7 @@ net/statemachine/evolution/compatibility.py:
   _merge_parameters: No release of a workload renames, moves, adds or removes a parameter.
   _hide_removed_parameter: No release of a workload renames, moves, adds or removes a parameter.
   _check_required_parameters: No release of a workload renames, moves, adds or removes a parameter.
-  _name_at_position: No release of a workload renames, moves, adds or removes a parameter.
+  _check_position: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/evolution/conversion.py:
   _typed_children: No release has a TypedDict next to hidden attributes.
   _normalize_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
@@ -199,8 +199,6 @@ net/statemachine/jobs/stored.py:
   _Layout.__init__: Only a job table that an earlier build has stored lacks some parts.
 net/statemachine/jobs/transfer.py:
   why_unreadable: The workers of the workload have the active class. test_progress.py draws other ones.
-net/statemachine/evolution/enums.py:
-  without_enum_values: The jobs of the workload have no enum and no union.
 net/statemachine/admin/lifecycle.py:
   _check_rows_fit_quota: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.

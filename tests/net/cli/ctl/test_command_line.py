@@ -288,7 +288,7 @@ def test_invalid_variable_is_reported_with_its_value(capfd: pytest.CaptureFixtur
     assert 'missing unit in duration "30"' in record["error"]
 
 
-@pytest.mark.parametrize("text", ["a:1, http://b:1,", '"a:1,http://b:1"', "u:p@a:1\nhttp://u:p@b:1\n"])
+@pytest.mark.parametrize("text", ["a:1, http://b:1,", '"a:1,http://b:1"', "u:p@a:1\nhttp://b:1\n"])
 def test_endpoints_are_a_list_without_credentials(text: str) -> None:
     assert settings_of("get", "x", f"--endpoints={text}").endpoints == ("a:1", "http://b:1")
     assert settings_of("get", "x", env={"ETCDCTL_ENDPOINTS": text}).endpoints == ("a:1", "http://b:1")

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
 from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta, load_machine
+from tercet.core.incarnation import Incarnation
 from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.mvcc.chunks import missing_value
@@ -43,6 +44,7 @@ class FakeMember:
 
     def __init__(self) -> None:
         self.member_id, self.cluster_id = 101, 202
+        self.incarnation = Incarnation()
         self.machine = Machine()
         self.machine.members.load([MemberView(101, "", ("http://localhost:2380",))], [])
         self.is_learner = False
