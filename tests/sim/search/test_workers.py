@@ -48,7 +48,7 @@ def observe(owner, name, observer):
     original = getattr(owner, name)
     setattr(owner, name, lambda self, *args: observer(self, *args) or original(self, *args))
 
-observe(Summary, "add_run", lambda _, run: log("runs", f"{run.plan} {run.digest}"))
+observe(Summary, "add_run", lambda _, run, *source: log("runs", f"{run.plan} {run.digest}"))
 observe(runner.ParallelRunner, "_await_worker", lambda self, *_: log("phases", self.progress.phase))
 runner.available_workers = lambda: 2
 watchdog.BLOCKED_SECONDS = 600
