@@ -140,10 +140,12 @@ class Ledger(StateMachine):
 
     @query
     def read(self, seed: int, since: int) -> Report:
-        """Observe the whole state, and run a program, whose changes must be discarded."""
+        """Observe the whole state, and change values in place, which must have no effect."""
         earlier_seeds = list(self.seeds.values(start=since))  # as in ``run``
-        observations = observe_tables(self)
-        observations += run_program(self, seed)
+        observations = observe_state(self)
+        self.marks.add(seed % 4)
+        for account in self.accounts.values():
+            account.balance += 1
         return Report(earlier_seeds, observations)
 
 
@@ -153,9 +155,9 @@ def plain_state() -> SimpleNamespace:
     return SimpleNamespace(**tables, marks=set(), statement=Statement(), note=None)
 
 
-def observe_tables(state: Any) -> list[str]:
-    """Return a text for the items of each table. ``state`` is a ``Ledger`` or the model."""
-    observations = []
+def observe_state(state: Any) -> list[str]:
+    """Return texts for the fields and the items of each table. ``state`` is a ``Ledger`` or the model."""
+    observations = _observe_fields(state)
     for name in KEYS_BY_TABLE:
         items = list(_ordered_view(getattr(state, name), "items"))
         observations.append(_observation(name, items))
@@ -180,15 +182,19 @@ def run_program(state: Any, seed: int) -> list[str]:
     return observations
 
 
+def _observe_fields(state: Any) -> list[str]:
+    return [
+        _observation("fields", (sorted(state.marks), state.note)),
+        _observation("total", state.statement.total),  # not stored, so decoding must derive it again
+    ]
+
+
 def _read_and_change_fields(state: Any, seed: int, rng: Random) -> list[str]:
     """Return a text for the fields that are not tables, and then change them.
 
     The next command reads them again, so its texts differ from the model's if a value was stored wrongly.
     """
-    observations = [
-        _observation("fields", (sorted(state.marks), state.note)),
-        _observation("total", state.statement.total),  # not stored, so decoding must derive it again
-    ]
+    observations = _observe_fields(state)
     state.statement = Statement(amounts=[seed % 7, 1])  # any small amounts whose total varies
     toggled_mark = rng.randrange(4)
     state.marks ^= {toggled_mark}

@@ -31,7 +31,7 @@ from .ledger import (
     Ledger,
     Report,
     RolledBack,
-    observe_tables,
+    observe_state,
     plain_state,
     run_program,
 )
@@ -159,16 +159,14 @@ class _LedgerModel:
         feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
     async def compare_queried_state(self, feature: FeatureClient) -> None:
-        """Call a query that reads all tables and then runs a new program, and compare both with the model."""
+        """Call a query that reads all fields and tables, and compare them with the model."""
         seed = unique_number(feature)
         # The model knows this many commands. The report lists the later ones, so that the model can catch up.
         since = len(self.applied_seeds)
         report = await call(feature, Ledger.read, seed, since)
         applied_count = self._replay_earlier_commands(feature, since, report)
-        # Repeat the steps of ``Ledger.read`` on a copy, because the writes of a query are discarded.
         state = self._copy_of_state_at(applied_count)
-        expected = observe_tables(state)
-        expected += run_program(state, seed)
+        expected = observe_state(state)
         _compare_observations(feature, report, expected)
 
     async def compare_inspected_state(self, feature: FeatureClient) -> None:
