@@ -357,6 +357,8 @@ class Execution:
             return search.run_without_seeds(may_shrink=may_shrink)
         if self.invocation.is_quick and has_writes(space):
             search = FailureSearch(QuickTable(space, summary), runner, early, last_failure)
+            if baseline.is_rejected:  # this raises if all further runs are discarded too
+                return search.run_with_seeds()
             return search.run_without_seeds(may_shrink=may_shrink)
         if self.test.seeds is not None:
             seeds_table = SeedsTable(space, summary, self.test.seeds)

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 import trio
+from hypothesis import reject
+from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
 import tercet
@@ -69,6 +71,17 @@ def test_search_of_a_test_without_writes_is_the_usual_one(capsys: pytest.Capture
     invoke(test, is_quick=True)
     test()
     assert capsys.readouterr().err.endswith("runs by source: first run 1, random 3\n")
+
+
+def test_no_pass_if_every_run_is_discarded() -> None:
+    @tercet.simulate(clients=1, seeds=1)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(Path("file").write_text, "text")
+        reject()
+
+    invoke(test, is_quick=True)
+    with pytest.raises(Unsatisfiable):
+        test()
 
 
 @pytest.fixture(scope="module")
