@@ -24,8 +24,8 @@ class _ObservedRun:
         self._after = after
 
     def __get__(self, handle: asyncio.Handle | None, owner: type) -> Any:
-        if handle is None:
-            return self
+        if handle is None:  # a library that wraps the method reads it from the class
+            return lambda handle: self.__get__(handle, owner)()
         if self._before is not None:
             self._before(handle)
         run = self._original.__get__(handle, owner)

@@ -79,6 +79,24 @@ def test_storms_use_only_allowed_kinds() -> None:
     assert not storms(("clock-skew", "isolate"))
 
 
+def test_bytes_of_tls_decide_no_cue() -> None:
+    async def receive(stream: trio.SocketStream) -> None:
+        async for _ in stream:
+            pass
+
+    async def send() -> None:
+        await trio.sleep(0.1)
+        async with await trio.open_tcp_stream("b", 7) as stream:
+            for data in (b"plain", b"\x16\x03\x01\x00\x06 hello", b"\x17\x03\x03\x00\x07 random"):
+                await stream.send_all(data)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("b", trio.serve_tcp, receive, 7)
+        await world.host("a").run(send)
+
+    assert [cue.detail for cue in run_test(test, CONFIG, TestPlan()).cues] == ["plain", "size0", "size0"]
+
+
 @pytest.mark.parametrize(
     "changes",
     [
