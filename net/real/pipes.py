@@ -6,7 +6,6 @@ temporary file, and the reader of a pipe gets nothing that has failed the verifi
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import stat
@@ -22,7 +21,7 @@ from contextlib import (
 )
 from typing import BinaryIO, Final
 
-from ..common.portable import write_exclusively
+from ..common.portable import open_pipe_with_reader, write_exclusively
 from ..common.user_files import STANDARD_INPUT_PATH
 from .part_file import PartFile, PartFileError, StagedFile, is_pipe_or_device, reason
 
@@ -82,14 +81,10 @@ def _open_stream(path: str) -> BinaryIO:
         return open(_STANDARD_OUTPUT, "wb", closefd=False)
     if not stat.S_ISFIFO(os.stat(path).st_mode):
         return open(path, "wb")
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
-    except OSError as problem:
-        if problem.errno != errno.ENXIO:
-            raise
+    descriptor = open_pipe_with_reader(path)
+    if descriptor is None:
         print(f"waiting for a reader of the pipe {path}", file=sys.stderr, flush=True)
         return open(path, "wb")
-    os.set_blocking(descriptor, True)
     return open(descriptor, "wb")
 
 
