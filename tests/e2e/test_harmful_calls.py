@@ -100,7 +100,7 @@ def test_harmful_call_and_timer_each_stop_a_member_at_most_twice(
         assert 2 <= len(statuses) - stops_by_call <= 2 * members
         assert set(statuses) == {status}
         if how == "exit":
-            assert '"harm"  add ["exit"]  suspended (failures: 1' in ctl(
+            assert '"harm"  add {"how":"exit"}  suspended (failures: 1' in ctl(
                 member, "machine", "timers", "harmful"
             )
             assert ctl(member, "machine", "cancel-timer", "harmful", "harm") == "OK\n"
