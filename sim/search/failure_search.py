@@ -69,6 +69,7 @@ class FailureSearch:
             failure = self._find_failure()
             if failure is not None:
                 return self._shrink(failure) if may_shrink else failure
+            self._require_accepted_run()
         except RunStopped as stopped:
             if self._failures is None:
                 raise
@@ -135,10 +136,13 @@ class FailureSearch:
         if failure is not None:
             # A run that has called ``data.draw`` cannot be shrunk: each attempt would draw other values.
             return failure if failure.has_drawn else self._shrink(failure)
+        self._require_accepted_run()
+        return None
+
+    def _require_accepted_run(self) -> None:
         # The summary does not count discarded runs.
         if self._table.space.baseline.is_rejected and self._table.summary.runs == self._runs_before:
             _reject_unchecked_test()
-        return None
 
     def _shrink(
         self, failure: SimulationResult, error_key: Callable[[BaseException], Hashable] = error_type
