@@ -144,17 +144,18 @@ def test_states_follow_the_steps_in_both_directions(page, disturbed):
     page.step_to("(refused)")
     assert page.texts(".host-card.down") == ["node5down"]
     assert len(page.texts("#diagram .span.down")) == len(page.texts("#diagram .mark.crash")) == 1
-    page.step_to("node5state: value = None")
+    page.step_to("node5state after the restart: value 'first' -> None")
     assert page.texts(".host-card.down") == []
     assert page.texts("#states ins") == ["None", "[]"]
 
 
 def test_story_has_the_changes_of_omitted_steps(page, disturbed):
     page.show(disturbed)
-    page.step_to("fault: pause node6")
-    assert "omitted step" in page.texts("#now .when")[0]
-    assert page.texts(".host-card:nth-child(4) .field")[0] == "value = 'to myself'"
+    assert "after 9 omitted steps" in page.texts("#now .when")[0]  # the first state of each replica
     assert page.texts(".host-card:nth-child(5) .earlier ins") == ["None", "[]"]
+    page.step_to("fault: pause node6")
+    assert page.texts(".earlier ins") == []
+    assert page.texts(".host-card:nth-child(4) .field")[0] == "value = 'to myself'"
     assert page.texts(".host-card:nth-child(6) small") == ["pause node6"]
 
 
