@@ -89,7 +89,7 @@ def require_decided(verdict: Verdict) -> None:
 
 
 class _Rejection(NamedTuple):
-    """What a state machine's method has raised on purpose."""
+    """An error that a state machine's method has raised on purpose."""
 
     classes: frozenset[str]  # the names of its class and the bases; empty if any class matches
     text: str

@@ -82,7 +82,8 @@ async def append_raise(
     proposal = None
     if not incarnation.id:
         dates = [incarnation.created_at]
-        dates += [one.incarnation.created_at for one in predecessors if one.incarnation.created_at >= now]
+        predecessor_dates = (predecessor.incarnation.created_at for predecessor in predecessors)
+        dates += [date for date in predecessor_dates if date >= now]
         if is_ahead:  # a fast clock has dated the incarnation that has raised the revision
             dates.append(scale.time_of(target))
         created_at = date_after(max(dates), now)

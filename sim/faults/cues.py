@@ -1,4 +1,4 @@
-"""Cues: what a server has just done, in terms that fit every protocol.
+"""Cues describe a server's latest action, in terms that fit every protocol.
 
 A server has changed a field of its exposed state, sent a kind of message, or begun to sync a file. Unlike
 "the 14th send", a cue such as "change.role=leader" keeps its meaning after a fault.

@@ -86,7 +86,7 @@ class FailureSearch:
         if failure is None or failure.plan not in failing_plans:
             return self._conclude(failure)
         # The plan was shrunk for a larger example. Shrinking it for each smaller one would be slow.
-        # Hypothesis tells errors apart by their lines, so the last example must keep its own.
+        # Hypothesis distinguishes errors by their lines, so the last example must keep its own.
         is_last = is_reported() and not failure.has_drawn
         return self._shrink(failure, error_key=error_signature) if is_last else failure
 

@@ -303,7 +303,7 @@ def _batch_settings(user_settings: settings, max_examples: int) -> settings:
     """Return settings without Hypothesis's shrinker and report, because ``simulate`` has its own."""
     adjusted = settings_for_simulations(user_settings)
     verbosity = user_settings.verbosity
-    # Keep a higher verbosity, which the user has asked for.
+    # Keep a higher verbosity, which the user has requested.
     if verbosity == Verbosity.normal:
         verbosity = Verbosity.quiet
     return settings(

@@ -1,4 +1,4 @@
-"""The parts of a search: a ``Source`` knows what to run, and a ``Step`` says how much of it.
+"""The parts of a search: a ``Source`` generates plans, and a ``Step`` limits how many of them run.
 
 ``tables`` lists the steps of each kind of search, and ``search`` makes their runs.
 """

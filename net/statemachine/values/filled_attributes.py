@@ -188,7 +188,11 @@ class Filled:
     def _described_attribute(self, name: str, record: Record) -> Attribute:
         """Return an attribute of a class as the shapes of the parameters identify it, if they have it."""
         attributes = [Attribute(name, names) for names in _names_in_shapes(record)]
-        described = (one for one in attributes if one in self._lacked.missing or one in self._lacked.known)
+        described = (
+            attribute
+            for attribute in attributes
+            if attribute in self._lacked.missing or attribute in self._lacked.known
+        )
         return next(described, attributes[0])
 
 

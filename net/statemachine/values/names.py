@@ -1,6 +1,6 @@
 """The one comparison of a sender's type with a receiver's, for every value that crosses between programs.
 
-Names travel in the types, and not in the data. So the receiver of an array or of a number cannot tell from
+Names travel in the types, and not in the data. So the receiver of an array or of a number cannot infer from
 the value that an attribute has moved, or that an enum was renumbered. ``misreading`` lists what is safe:
 
 - In each place, one side may have more attributes or alternatives than the other. If each side has one that

@@ -233,7 +233,11 @@ class VariableResets(trio.abc.Instrument):
             return
         for process in crashed:
             del self._writers[process]
-        affected = [one for one in self._variables.values() if not one.writers.keys().isdisjoint(crashed)]
+        affected = [
+            variable
+            for variable in self._variables.values()
+            if not variable.writers.keys().isdisjoint(crashed)
+        ]
         lost = self._resettable(_has_crashed)
         self.kept.update(str(variable) for variable in affected if variable not in lost)
         for variable in lost:
@@ -266,7 +270,11 @@ class VariableResets(trio.abc.Instrument):
 
     def _resettable(self, has_ended: Callable[[Process, Process | None], bool]) -> list[_Variable]:
         """Return the variables to reset, if the writers for which ``has_ended`` is true have ended."""
-        changed = [one for one in self._variables.values() if not one.namespace.is_of_test and one.is_changed]
+        changed = [
+            variable
+            for variable in self._variables.values()
+            if not variable.namespace.is_of_test and variable.is_changed
+        ]
         if not any(variable.latest for variable in changed):
             return []
         changed = self._without_those_of_test(changed)
@@ -284,10 +292,12 @@ class VariableResets(trio.abc.Instrument):
         owners = [namespace.owner for namespace in self._namespaces.values()]
         test = TestUses([self._test, *self.teardowns], self._callers, owners, self._uses.entry_points)
         # A test module may have imported the object of another module's variable.
-        shared = [one.initial for one in self._variables.values() if one.namespace.is_of_test]
+        shared = [variable.initial for variable in self._variables.values() if variable.namespace.is_of_test]
         parts = test.parts.union(*(contents.parts for contents in shared))
         return [
-            one for one in variables if one.name not in test.names and parts.isdisjoint(one.initial.parts)
+            variable
+            for variable in variables
+            if variable.name not in test.names and parts.isdisjoint(variable.initial.parts)
         ]
 
 

@@ -337,7 +337,7 @@ def test_start_is_retried_only_if_a_signal_could_end_that(
     monkeypatch: pytest.MonkeyPatch, serve: Any, run: Any, attempts: int
 ) -> None:
     monkeypatch.setattr("tercet.net.client.lifespan._RETRY_SECONDS", 0)
-    # Only the handler tells these cases apart in the main thread, and only the thread in the other one.
+    # Only the handler distinguishes these cases in the main thread, and only the thread in the other one.
     signal.signal(signal.SIGTERM, Mock() if run is run_in_thread else signal.SIG_DFL)
     start = Mock(side_effect=[tercet.Unavailable(), KeyError()])
 

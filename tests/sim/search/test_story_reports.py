@@ -680,7 +680,7 @@ def test_report_says_that_a_failure_was_not_reproduced_on_ext4_only_after_such_a
 
 
 @pytest.mark.costly
-def test_power_cut_in_the_middle_of_a_call_is_not_said_to_be_needed() -> None:
+def test_power_cut_in_the_middle_of_a_call_is_not_reported_as_needed() -> None:
     steps = []
 
     def work() -> None:
@@ -722,7 +722,7 @@ def test_commands_of_two_clusters_are_not_attributed_to_the_other_caller() -> No
 
 
 @pytest.mark.costly
-def test_power_cut_that_the_test_makes_itself_is_not_said_to_be_needed() -> None:
+def test_power_cut_that_the_test_makes_itself_is_not_reported_as_needed() -> None:
     def work() -> None:
         with open("log", "w") as file:
             file.write("order")
