@@ -5,7 +5,7 @@ logs or touches the host belongs in ``net``.
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
-    etcd
+    etcd  remote
     backend_schema
     machine
     start

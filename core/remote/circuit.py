@@ -1,0 +1,203 @@
+"""What both ends of a circuit share: batches of frames, large values in parts, and a window in bytes.
+
+The window keeps load out of the members: what exceeds it waits at its sender. It grows by what the other end
+acknowledges, as in TCP's slow start. Each tick cuts it to what was acknowledged since the previous tick. So
+the bytes in flight are about what the path delivers in half a second, and a ping never waits much longer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from itertools import count
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import msgspec
+
+from .frames import STREAM_BATCH_BYTES, VALUE_BYTES_MAX, Batch, Part, ToCallee, ToCaller, ValueFrame
+from .packets import HEADER, HEADER_BYTES, Link, ProtocolError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+#: The interval at which a driver calls ``Endpoint.tick``.
+TICK_SECONDS: Final = 0.25
+WINDOW_BYTES_MIN: Final = 64 << 10
+WINDOW_BYTES_MAX: Final = 2 << 20
+#: No frame has more bytes than this, apart from its value.
+FRAME_BYTES: Final = 32
+
+_PART_BYTES_MIN: Final = 16 << 10
+_PART_BYTES_MAX: Final = 128 << 10
+#: A batch of this size becomes a packet. With one more part, it is still below ``PACKET_BYTES_MAX``.
+_BATCH_BYTES: Final = 64 << 10
+#: The longest value is a batch of items whose last one has the largest size.
+_JOINED_BYTES_MAX: Final = VALUE_BYTES_MAX + STREAM_BATCH_BYTES
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class Waitable:
+    """A call or a task. A driver keeps whatever waits for its next change in ``waiters``."""
+
+    __slots__ = ("waiters",)
+
+    waiters: list[Any]
+
+
+@dataclass(slots=True)
+class Shared:
+    """The state that the circuits of one endpoint share, and what its driver has to do."""
+
+    #: For the driver: wake their waiters.
+    changed: list[Waitable] = field(default_factory=list)
+    #: For the driver: cancel these tasks.
+    cancelled: list[Any] = field(default_factory=list)
+    #: For the driver: write the outboxes of these links.
+    unsent: list[Link] = field(default_factory=list)
+    #: The circuits that ``Endpoint.flush`` has to visit.
+    dirty: list[Circuit] = field(default_factory=list)
+    #: The callees with a task that may start, in the order of their turns.
+    ready: dict[Any, None] = field(default_factory=dict)
+    #: The tasks that wait for their start or run, also those of closed circuits.
+    open_tasks: int = 0
+    serials: Iterator[int] = field(default_factory=count)
+
+
+class Circuit:
+    """One end of a circuit.
+
+    Attributes:
+        link: Its first link. None: the caller waits for its endpoint to get one.
+        received_packets: Those with frames.
+        backlog_bytes: The size of the frames that wait for the window.
+    """
+
+    #: The kind of its packets, and the decoder for those of the other end.
+    KIND: ClassVar[int]
+    DECODER: ClassVar[msgspec.msgpack.Decoder[Any]]
+
+    def __init__(self, shared: Shared, link: Link | None, circuit_id: int, service: str) -> None:
+        self.link = link
+        self.id = circuit_id
+        self.service = service
+        self.is_closed = False
+        self.received_packets = 0
+        self.backlog_bytes = 0
+        self._shared = shared
+        self._sent_packets = 0
+        self._is_dirty = False
+        self._batch: list[ToCallee | ToCaller] = []
+        self._batch_bytes = 0
+        self._window = WINDOW_BYTES_MIN
+        self._in_flight = 0  # the bytes of the batch and of the unacknowledged packets
+        self._unacknowledged: deque[int] = deque()  # the size of each such packet
+        self._acknowledged_in_tick = 0
+        self._backlog: deque[ValueFrame] = deque()
+        self._sent_of_first = 0  # the bytes of the first value in the backlog that were sent as parts
+        self._parts: list[bytes] = []  # received
+        self._parts_bytes = 0
+
+    # Sending.
+
+    def _send_value(self, frame: ValueFrame) -> None:
+        """Send a frame after all earlier ones with values, once the window has room."""
+        size = len(frame.value) + FRAME_BYTES
+        if self._backlog or self._in_flight + size > self._window or size > _PART_BYTES_MAX:
+            self._backlog.append(frame)
+            self.backlog_bytes += size
+            self._send_backlog()
+        else:
+            self._send_now(frame, size)
+
+    def _send_now(self, frame: ToCallee | ToCaller, size: int = FRAME_BYTES) -> None:
+        """Add a frame to the next packet, whatever the window. It may overtake the backlog."""
+        if self._batch_bytes >= _BATCH_BYTES:
+            self._send_batch()
+        self._batch.append(frame)
+        self._batch_bytes += size
+        self._in_flight += size
+        if not self._is_dirty:
+            self._mark_dirty()
+
+    def _mark_dirty(self) -> None:
+        """Make the next ``flush`` send a packet, even one without frames."""
+        if not self._is_dirty:
+            self._is_dirty = True
+            self._shared.dirty.append(self)
+
+    def _send_backlog(self) -> None:
+        """Send as much of the backlog as the window allows."""
+        while self._backlog and self._in_flight < self._window:
+            frame = self._backlog[0]
+            start = self._sent_of_first
+            size = min(max(self._window - self._in_flight, _PART_BYTES_MIN), _PART_BYTES_MAX)
+            if len(frame.value) - start > size:
+                piece: Any = memoryview(frame.value)[start : start + size]  # encoded like bytes
+                self._sent_of_first += size
+                self._send_now(Part(piece), size + FRAME_BYTES)
+            else:
+                self._backlog.popleft()
+                self.backlog_bytes -= len(frame.value) + FRAME_BYTES
+                self._sent_of_first = 0
+                frame.value = frame.value[start:]
+                self._send_now(frame, len(frame.value) + FRAME_BYTES)
+
+    def flush(self) -> None:
+        """Turn the collected frames into a packet."""
+        if not self.is_closed:
+            self._send_batch()
+        self._is_dirty = False
+
+    def _send_batch(self) -> None:
+        assert self.link is not None
+        body = _encode(Batch(self.received_packets, 2 * self._in_flight >= self._window, self._batch))
+        self.link.send(HEADER.pack(HEADER_BYTES + len(body), self.KIND, self.id) + body)
+        self._sent_packets += 1
+        self._unacknowledged.append(self._batch_bytes)
+        self._batch = []
+        self._batch_bytes = 0
+
+    def _shrink_window(self) -> None:
+        """In a tick: limit the window to what the path has delivered since the previous one."""
+        self._window = max(WINDOW_BYTES_MIN, min(self._window, self._acknowledged_in_tick))
+        self._acknowledged_in_tick = 0
+        if 2 * self._in_flight >= self._window:
+            self._mark_dirty()  # the last packet may not have asked for an acknowledgment
+
+    # Receiving.
+
+    def _read(self, data: bytes) -> list[Any]:
+        """Return the frames of a packet, and apply its acknowledgment. Raises ``ProtocolError``."""
+        try:
+            batch: Batch[Any] = self.DECODER.decode(memoryview(data)[HEADER_BYTES:])
+        except (ValueError, RecursionError) as problem:
+            raise ProtocolError(f"malformed frames: {problem}") from None
+        unacknowledged = self._unacknowledged
+        remaining = self._sent_packets - batch.acknowledged
+        if not 0 <= remaining <= len(unacknowledged):
+            raise ProtocolError(f"{batch.acknowledged} of {self._sent_packets} packets were acknowledged")
+        self.received_packets += 1
+        size = 0
+        while len(unacknowledged) > remaining:
+            size += unacknowledged.popleft()
+        self._in_flight -= size
+        self._acknowledged_in_tick += size
+        if self._window < WINDOW_BYTES_MAX:
+            self._window = min(self._window + size, WINDOW_BYTES_MAX)
+        if batch.wants_acknowledgment:
+            self._mark_dirty()
+        return batch.frames
+
+    def _add_part(self, part: Part) -> None:
+        self._parts_bytes += len(part.value) + FRAME_BYTES
+        if self._parts_bytes > 2 * _JOINED_BYTES_MAX:
+            raise ProtocolError(f"a value has more than {_JOINED_BYTES_MAX:,} bytes")
+        self._parts.append(part.value)
+
+    def _joined(self, rest: bytes) -> bytes:
+        """Return the value that consists of the received parts and ``rest``."""
+        value = b"".join((*self._parts, rest))
+        self._parts.clear()
+        self._parts_bytes = 0
+        return value

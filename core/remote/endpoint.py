@@ -1,0 +1,263 @@
+"""The circuits and the links of one event loop that calls or serves.
+
+After any step, a driver empties ``changed`` and ``cancelled``, starts the results of ``next_task``, and
+eventually calls ``flush``. It calls ``tick`` every ``TICK_SECONDS``.
+
+An endpoint opens and accepts circuits only on its newest link. An older one is *retired*: it carries its open
+calls to their end. Calls to the endpoint itself use a link that ``flush`` feeds back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Final
+
+from .callee import Callee, Task
+from .caller import Call, Caller
+from .circuit import TICK_SECONDS, Shared
+from .packets import (
+    ACCEPT,
+    HANG_UP,
+    HEADER,
+    LEAVE,
+    OPEN,
+    REDACT,
+    RESET,
+    RETIRE,
+    TO_CALLEE,
+    TO_CALLER,
+    Accept,
+    Cause,
+    Close,
+    Link,
+    Open,
+    ProtocolError,
+    body_of,
+    endpoint_id,
+    packet,
+)
+
+_SILENT_CALLER: Final = "its process has had no answer from this one in time"
+
+
+class Endpoint:
+    """Both ends of all circuits of one event loop.
+
+    Args:
+        secret: Unpredictable bytes, which determine the IDs of the endpoint and of its circuits.
+        patience: See ``Caller.tick``.
+        token: Returns the client's present token, or "".
+
+    Attributes:
+        link: The newest link, unless it has ended or is retired.
+        needs_token: A member has not accepted the token. The driver resets this.
+    """
+
+    def __init__(self, secret: bytes, patience: float, token: Callable[[], str]) -> None:
+        self.id = endpoint_id(secret)
+        self.shared = Shared()
+        self.link: Link | None = None
+        self.needs_token = False
+        self._token = token
+        self._secret = secret
+        self._patience = patience
+        self._circuit_numbers = count()
+        self._links: list[Link] = []
+        self._loopback = Link(self.shared.unsent)
+        self._callers: dict[int, Caller] = {}  # by their IDs
+        self._callees: dict[int, Callee] = {}
+        self._newest_callers: dict[tuple[int, str], Caller] = {}  # by the other endpoint and the class
+
+    # Calls and tasks.
+
+    def caller(self, callee: int, service: str, now: float) -> Caller:
+        """Return the circuit for a new call to a class in the endpoint ``callee``."""
+        circuit = self._newest_callers.get((callee, service))
+        if circuit is not None:
+            if not circuit.is_retired and now <= circuit.fresh_until:
+                return circuit
+            circuit.retire()
+        circuit_id = endpoint_id(b"%d/" % next(self._circuit_numbers) + self._secret)
+        link = self._loopback if callee == self.id else self.link
+        circuit = Caller(self.shared, link, circuit_id, service, callee, now)
+        self._callers[circuit_id] = self._newest_callers[callee, service] = circuit
+        self._send_open(circuit)
+        return circuit
+
+    def _send_open(self, circuit: Caller) -> None:
+        if circuit.link is not None:
+            circuit.link.send(packet(OPEN, circuit.id, Open(circuit.callee, circuit.service, self._token())))
+
+    def unanswered_calls(self) -> Iterator[Call]:
+        """Yield the calls that wait for a circuit to open. Their keys may have moved since."""
+        for circuit in list(self._callers.values()):
+            if not circuit.is_open:
+                yield from list(circuit.queue)
+
+    def next_task(self) -> Task | None:
+        """Return the next task to start, or None. The callers take turns."""
+        ready = self.shared.ready
+        while ready:
+            circuit: Callee = next(iter(ready))
+            del ready[circuit]
+            if task := circuit.take_task():
+                return task
+        return None
+
+    @property
+    def has_unsent_results(self) -> bool:
+        """Whether results or items wait for a window."""
+        return any(circuit.backlog_bytes for circuit in self._callees.values())
+
+    # Links.
+
+    def add_link(self) -> Link:
+        """Return the state of a new link, which replaces the present one."""
+        if self.link is not None:
+            self.link.send(packet(LEAVE))
+            self._retire_link()
+        self.link = Link(self.shared.unsent)
+        self._links.append(self.link)
+        for circuit in self._callers.values():
+            if circuit.link is None:
+                circuit.link = self.link
+                self._send_open(circuit)
+        return self.link
+
+    def _retire_link(self) -> None:
+        for circuit in self._callers.values():
+            if circuit.link is self.link:
+                circuit.retire()
+        self.link = None
+
+    def remove_link(self, link: Link, reason: str) -> None:
+        """End the circuits on a link whose connection has ended. A repeat does nothing."""
+        if link is self.link:
+            self.link = None
+        if link in self._links:
+            self._links.remove(link)
+        for caller in [circuit for circuit in self._callers.values() if circuit.link is link]:
+            self._close_caller(caller, reason)
+        for callee in [circuit for circuit in self._callees.values() if circuit.link is link]:
+            self._close_callee(callee, reason)
+
+    def close(self, reason: str) -> None:
+        """End all circuits."""
+        for caller in list(self._callers.values()):
+            self._close_caller(caller, reason)
+        for callee in list(self._callees.values()):
+            self._close_callee(callee, reason)
+
+    def _close_caller(self, circuit: Caller, reason: str) -> None:
+        self._forget_caller(circuit)
+        circuit.close_locally(reason)
+        if circuit.link is not None:
+            circuit.link.send(packet(HANG_UP, circuit.id, Close()))
+
+    def _forget_caller(self, circuit: Caller) -> None:
+        del self._callers[circuit.id]
+        if self._newest_callers.get((circuit.callee, circuit.service)) is circuit:
+            del self._newest_callers[circuit.callee, circuit.service]
+
+    def _close_callee(self, circuit: Callee, reason: str) -> None:
+        assert circuit.link is not None
+        del self._callees[circuit.id]
+        circuit.close()
+        circuit.link.send(packet(RESET, circuit.id, Close(Cause.LOST, reason, circuit.received_packets)))
+
+    # Input and output.
+
+    def receive(self, link: Link, data: bytes, now: float) -> None:
+        """Handle bytes from a link. After a ``ProtocolError``, close its connection."""
+        for received in link.split(data):
+            _, kind, circuit_id = HEADER.unpack_from(received)
+            if kind in (TO_CALLER, RESET, RETIRE):
+                caller = self._callers.get(circuit_id)
+                if caller is not None and caller.link is link:
+                    self._to_caller(caller, kind, received, now)
+            elif kind in (TO_CALLEE, HANG_UP, REDACT):
+                callee = self._callees.get(circuit_id)
+                if callee is not None and callee.link is link:
+                    self._to_callee(callee, kind, received, now)
+            elif kind == OPEN:
+                self._accept(link, circuit_id, body_of(received, Open), now)
+            elif kind == LEAVE and link is self.link:
+                self._retire_link()
+
+    def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
+        try:
+            if kind == TO_CALLER:
+                circuit.receive(data, now)
+            elif kind == RETIRE:
+                circuit.retire()
+            else:
+                close = self._read_close(data)
+                self._forget_caller(circuit)
+                circuit.close(close)
+        except ProtocolError as problem:
+            self._close_caller(circuit, f"its process has broken the protocol: {problem}")
+
+    def _to_callee(self, circuit: Callee, kind: int, data: bytes, now: float) -> None:
+        try:
+            if kind == HANG_UP:
+                self._read_close(data)
+                del self._callees[circuit.id]
+                circuit.close()
+            elif kind == REDACT:
+                circuit.may_read = False
+            elif circuit.is_silent(now):
+                self._close_callee(circuit, _SILENT_CALLER)
+            else:
+                circuit.receive(data)
+        except ProtocolError as problem:
+            self._close_callee(circuit, f"its process has rejected a packet: {problem}")
+
+    def _read_close(self, data: bytes) -> Close:
+        close = body_of(data, Close)
+        if close.cause is Cause.UNAUTHENTICATED:
+            self.needs_token = True
+        return close
+
+    def _accept(self, link: Link, circuit_id: int, request: Open, now: float) -> None:
+        if circuit_id not in self._callees and link in (self.link, self._loopback):
+            link.send(packet(ACCEPT, circuit_id, Accept(self._token())))
+            self._callees[circuit_id] = Callee(
+                self.shared, link, circuit_id, request.service, now, may_read=request.may_read
+            )
+
+    def flush(self, now: float) -> list[tuple[Link, bytes]]:
+        """Return the bytes to write on each link. This also delivers the packets to the endpoint itself."""
+        shared = self.shared
+        writes = []
+        while shared.dirty or shared.unsent:
+            for circuit in shared.dirty:
+                circuit.flush()
+            shared.dirty.clear()
+            while shared.unsent:
+                link = shared.unsent.pop()
+                if link is self._loopback:
+                    self.receive(link, link.take(), now)
+                else:
+                    writes.append((link, link.take()))
+        return writes
+
+    def tick(self, now: float) -> list[Link]:
+        """Send pings, and end what is silent or idle. Return the links whose connections must be closed."""
+        for caller in list(self._callers.values()):
+            if reason := caller.tick(now, self._patience):
+                self._close_caller(caller, reason)
+            elif caller.is_time_to_open_again(now):
+                self._send_open(caller)
+        for callee in list(self._callees.values()):
+            if not callee.tick(now):
+                self._close_callee(callee, _SILENT_CALLER)
+        ended = [link for link in self._links if not link.tick(TICK_SECONDS) or self._is_unused(link)]
+        for link in ended:
+            self.remove_link(link, "the member of this process was silent")
+        return ended
+
+    def _is_unused(self, link: Link) -> bool:
+        if link is self.link:
+            return False
+        return all(circuit.link is not link for circuit in (*self._callers.values(), *self._callees.values()))

@@ -1,0 +1,380 @@
+"""The paths of the circuits through one member. It needs no leader, and stores nothing.
+
+A caller's member finds the callee's endpoint by sending ``Open`` to all members. If the caller repeats it,
+each of them passes it on once more, so two members that cannot reach each other get a path through a third.
+``Accept`` returns along the way of the first ``Open`` that has arrived, and fixes the path.
+
+A packet is forwarded at most once, and in order. If that is impossible, the path is closed at both ends.
+The member of each end checks that end's permissions: when the circuit opens, and after each change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from ..auth.store import AuthStore
+from ..auth.values import READ, WRITE
+from .keys import call_prefix, end_of, service_prefix
+from .packets import (
+    ACCEPT,
+    CONTROL_BYTES_MAX,
+    HANG_UP,
+    HEADER,
+    LEAVE,
+    OPEN,
+    PACKET_BYTES_MAX,
+    PING_SECONDS,
+    REDACT,
+    RESET,
+    RETIRE,
+    SILENCE_SECONDS,
+    TO_CALLEE,
+    TO_CALLER,
+    Accept,
+    Cause,
+    Close,
+    Link,
+    Open,
+    ProtocolError,
+    body_of,
+    packet,
+)
+
+#: The circuits of one endpoint, as caller and as callee. Beyond that, it can open no further one.
+CIRCUITS_MAX: Final = 10_000
+_SERVICE_CHARACTERS_MAX: Final = 255
+
+#: Returns the user of a token and of a certificate's name: "" if they identify nobody, and None if this
+#: member has not applied the entry that issued the token.
+Identify: TypeAlias = Callable[[str, str], "str | None"]
+
+
+class Port(Link):
+    """A member's end of a link, to another member or to an endpoint.
+
+    Attributes:
+        member: The other member; 0 if the link is that of an endpoint.
+        endpoint: Its ID; 0 if the link is that of a member.
+        is_full: The driver has no memory for further packets to it. A path that needs one is closed.
+    """
+
+    def __init__(self, unsent: list[Link], member: int, endpoint: int, common_name: str) -> None:
+        super().__init__(unsent)
+        self.member = member
+        self.endpoint = endpoint
+        self.common_name = common_name
+        self.is_full = False
+        self.paths: dict[int, _Path] = {}
+        if not member:
+            self.packet_bytes_max = CONTROL_BYTES_MAX  # a stranger must not make this member buffer more
+
+
+@dataclass(slots=True)
+class _Credentials:
+    """Those of one end of a path. Like a gRPC stream, a circuit outlives its token."""
+
+    token: str
+    user: str = ""
+
+
+@dataclass(slots=True, eq=False)
+class _Path:
+    """One circuit, as this member sees it."""
+
+    id: int
+    request: Open  # as it is passed on
+    caller: Port
+    callee: Port | None = None  # None until ``Accept``
+    #: None if another member checks that end.
+    caller_credentials: _Credentials | None = None
+    callee_credentials: _Credentials | None = None
+    delivered: int = 0  # the packets with frames that were passed on to the callee
+    waited_seconds: float = 0.0  # for ``Accept``
+
+
+class Router:
+    """Forwards packets between ports. After each step, the driver writes the outboxes of ``unsent``.
+
+    Args:
+        auth: Returns the applied users and roles.
+
+    Attributes:
+        is_stopping: It opens no further circuit.
+        forwarded_packets, forwarded_bytes: Those with frames, since the start.
+        overflows: The circuits that were closed because a port was full.
+    """
+
+    def __init__(self, auth: Callable[[], AuthStore], identify: Identify) -> None:
+        self.unsent: list[Link] = []
+        self.ports: dict[Port, None] = {}  # oldest first
+        self.paths: dict[int, _Path] = {}
+        self.endpoints: dict[int, Port] = {}  # the newest port of each, unless it has left
+        self.members: dict[int, Port] = {}  # likewise
+        self.is_stopping = False
+        self.forwarded_packets = 0
+        self.forwarded_bytes = 0
+        self.overflows = 0
+        self._auth = auth
+        self._identify = identify
+        self._checked_revision = 0
+
+    # Ports.
+
+    def add_endpoint(self, endpoint: int, common_name: str) -> Port:
+        """Return the port of an endpoint's new link. ``common_name`` is that of its certificate, or ""."""
+        port = Port(self.unsent, 0, endpoint, common_name)
+        self.ports[port] = None
+        self.endpoints[endpoint] = port
+        return port
+
+    def add_member(self, member: int) -> Port:
+        """Return the port of a new link to another member, and ask it for the callees that are missing."""
+        port = Port(self.unsent, member, 0, "")
+        self.ports[port] = None
+        self.members[member] = port
+        for path in self.paths.values():
+            if path.callee is None and not path.caller.member:
+                port.send(packet(OPEN, path.id, path.request))
+        return port
+
+    def remove(self, port: Port) -> None:
+        """Close the paths of a link that has ended. A repeat does nothing."""
+        self.ports.pop(port, None)
+        if self.endpoints.get(port.endpoint) is port:
+            del self.endpoints[port.endpoint]
+        if self.members.get(port.member) is port:
+            del self.members[port.member]
+            for other in self.ports:  # both members may have dialed
+                if other.member == port.member:
+                    self.members[port.member] = other
+        reason = "a link between two members has ended" if port.member else "its process has disconnected"
+        for path in list(port.paths.values()):
+            self._close(path, reason)
+
+    def stop(self) -> None:
+        """Send the endpoints and the callers elsewhere. Open calls continue."""
+        self.is_stopping = True
+        for port in self.endpoints.values():
+            port.send(packet(LEAVE))
+        for path in list(self.paths.values()):
+            self._retire(path)
+
+    def tick(self) -> list[Port]:
+        """Call this every ``PING_SECONDS``. Return the silent ports, whose links the driver must close."""
+        self._check_changed_permissions()
+        for path in [path for path in self.paths.values() if path.callee is None]:
+            path.waited_seconds += PING_SECONDS
+            if path.waited_seconds > SILENCE_SECONDS:
+                self._close(path, "its process does not respond")
+        return [port for port in self.ports if not port.tick(PING_SECONDS)]
+
+    # Packets.
+
+    def receive(self, port: Port, data: bytes) -> None:
+        """Handle bytes from a link. After a ``ProtocolError``, close its connection."""
+        self._check_changed_permissions()
+        for received in port.split(data):
+            size, kind, circuit = HEADER.unpack_from(received)
+            path = self.paths.get(circuit)
+            if path is None or path.callee is None:
+                self._on_control(port, kind, circuit, received)
+            elif kind == TO_CALLEE and port is path.caller and not path.callee.is_full:
+                path.delivered += 1
+                path.callee.send(received)
+                self.forwarded_packets += 1
+                self.forwarded_bytes += size
+            elif kind == TO_CALLER and port is path.callee and not path.caller.is_full:
+                path.caller.send(received)
+                self.forwarded_packets += 1
+                self.forwarded_bytes += size
+            else:
+                self._on_control(port, kind, circuit, received)
+
+    def _on_control(self, port: Port, kind: int, circuit: int, data: bytes) -> None:
+        """Handle a packet that is not just forwarded. One for an unknown path has crossed its closing."""
+        path = self.paths.get(circuit)
+        if kind == OPEN:
+            self._on_open(port, circuit, body_of(data, Open))
+        elif kind == ACCEPT:
+            self._on_accept(port, circuit, body_of(data, Accept))
+        elif kind == LEAVE and not port.member:
+            self._on_leave(port)
+        elif path is not None and port is path.caller and kind in (TO_CALLEE, HANG_UP, REDACT):
+            self._from_caller(path, kind)
+        elif path is not None and port is path.callee and kind in (TO_CALLER, RESET, RETIRE):
+            self._from_callee(path, kind, data)
+        elif path is not None and path.callee is None and port.member and kind == RESET:
+            self._forget(path)  # the callee's member has refused it
+            path.caller.send(data)
+
+    def _from_caller(self, path: _Path, kind: int) -> None:
+        if kind == HANG_UP:
+            self._forget(path)
+        if path.callee is None:
+            if kind == REDACT:
+                path.request = replace(path.request, may_read=False)
+        elif kind == TO_CALLEE:
+            self._overflow(path)
+        elif not path.callee.is_full or kind == HANG_UP:
+            path.callee.send(packet(kind, path.id, Close() if kind == HANG_UP else None))
+        else:
+            self._overflow(path)
+
+    def _from_callee(self, path: _Path, kind: int, data: bytes) -> None:
+        if kind == RESET:
+            close = body_of(data, Close)
+            self._forget(path)
+            # Only the caller's own member may tell it that its credentials are insufficient.
+            path.caller.send(packet(RESET, path.id, replace(close, cause=Cause.LOST)))
+        elif path.caller.is_full:
+            self._overflow(path)
+        else:
+            path.caller.send(packet(RETIRE, path.id))
+
+    def _overflow(self, path: _Path) -> None:
+        self.overflows += 1
+        self._close(path, "a member has no memory for the packets that one of the two does not read")
+
+    def _on_leave(self, port: Port) -> None:
+        if self.endpoints.get(port.endpoint) is port:
+            del self.endpoints[port.endpoint]
+            for path in list(port.paths.values()):
+                self._retire(path)
+
+    def _retire(self, path: _Path) -> None:
+        if path.callee is None:
+            self._close(path, "a member on the way is stopping")
+        else:
+            path.caller.send(packet(RETIRE, path.id))
+
+    # Opening and closing.
+
+    def _on_open(self, port: Port, circuit: int, request: Open) -> None:
+        if "/" in request.service or not 1 <= len(request.service) <= _SERVICE_CHARACTERS_MAX:
+            raise ProtocolError(f"no class has the name {request.service!r:.100}")
+        path = self.paths.get(circuit)
+        is_repeat = path is not None
+        # With its first ``Open``, an endpoint asks only the members that its own member can reach.
+        hops = min(request.hops, 1) if port.member else 1 + is_repeat
+        target = self.endpoints.get(request.endpoint)
+        if self.is_stopping or port.is_full or (target is None and hops <= 0):
+            return
+        if path is None:
+            path = self._new_path(port, circuit, request)
+        if path is None or path.caller is not port or path.callee is not None:
+            return
+        target = self.endpoints.get(path.request.endpoint)
+        if target is not None and not target.is_full:
+            target.send(packet(OPEN, circuit, path.request))
+        # An endpoint that does not respond may have moved, before its link here has timed out.
+        if hops > 0 and (target is None or is_repeat):
+            passed_on = packet(OPEN, circuit, replace(path.request, hops=hops - 1))
+            for member, other in self.members.items():
+                if member != port.member and not other.is_full:
+                    other.send(passed_on)
+
+    def _new_path(self, port: Port, circuit: int, request: Open) -> _Path | None:
+        """Record a path that waits for its callee. Return None if its caller is refused."""
+        path = _Path(circuit, replace(request, token="", hops=0), port)
+        self.paths[circuit] = port.paths[circuit] = path
+        if not port.member:
+            path.caller_credentials = _Credentials(request.token)
+            path.request = replace(path.request, may_read=True)
+            if len(port.paths) > CIRCUITS_MAX:
+                self._close(path, f"this process already has {CIRCUITS_MAX:,} circuits")
+            else:
+                self._check_caller(path, path.caller_credentials)
+        return self.paths.get(circuit)
+
+    def _on_accept(self, port: Port, circuit: int, accept: Accept) -> None:
+        path = self.paths.get(circuit)
+        is_awaited = path is not None and path.callee is None and port is not path.caller
+        if path is None or not is_awaited or not (port.member or port.endpoint == path.request.endpoint):
+            if not port.is_full:
+                port.send(packet(HANG_UP, circuit, Close()))
+            return
+        path.callee = port
+        port.paths[circuit] = path
+        if not port.member:
+            path.callee_credentials = _Credentials(accept.token)
+            self._check_callee(path, path.callee_credentials)
+        if circuit in self.paths:
+            port.packet_bytes_max = path.caller.packet_bytes_max = PACKET_BYTES_MAX
+            if path.caller.member:
+                path.caller.send(packet(ACCEPT, circuit, Accept()))
+            if not path.request.may_read:  # the permission may have been lost since ``Open`` was passed on
+                port.send(packet(REDACT, circuit))
+
+    def _forget(self, path: _Path) -> None:
+        del self.paths[path.id]
+        del path.caller.paths[path.id]
+        if path.callee is not None:
+            del path.callee.paths[path.id]
+
+    def _close(
+        self, path: _Path, reason: str, *, for_caller: Cause = Cause.LOST, for_callee: Cause = Cause.LOST
+    ) -> None:
+        """Forget a path, and tell both ends."""
+        self._forget(path)
+        if path.callee is not None:
+            path.callee.send(packet(HANG_UP, path.id, Close(for_callee)))
+        elif path.caller.member:
+            return  # this member was only asked, and another one may still find the callee
+        path.caller.send(packet(RESET, path.id, Close(for_caller, reason, path.delivered)))
+
+    # Permissions.
+
+    def _check_changed_permissions(self) -> None:
+        revision = self._auth().active_revision
+        if revision == self._checked_revision:
+            return
+        self._checked_revision = revision
+        for path in list(self.paths.values()):
+            if path.caller_credentials is not None:
+                self._check_caller(path, path.caller_credentials)
+            if path.callee_credentials is not None and path.id in self.paths:
+                self._check_callee(path, path.callee_credentials)
+
+    def _check_caller(self, path: _Path, credentials: _Credentials) -> None:
+        """Close a path whose caller may not call. Keep the details of errors from one that may not read."""
+        calls = call_prefix(path.request.service)
+        keys = service_prefix(path.request.service)
+        cause = self._refusal(credentials, path.caller, (calls, WRITE), (keys, READ))
+        if cause is not None:
+            needs = f"write permission on {calls.decode()}, and read permission on {keys.decode()}"
+            self._close(path, f"a call needs {needs}", for_caller=cause)
+            return
+        may_read = self._refusal(credentials, path.caller, (calls, READ)) is None
+        if path.request.may_read and not may_read:
+            path.request = replace(path.request, may_read=False)
+            if path.callee is not None:
+                path.callee.send(packet(REDACT, path.id))
+        elif may_read and not path.request.may_read:
+            self._retire(path)  # the next circuit has the permission
+
+    def _check_callee(self, path: _Path, credentials: _Credentials) -> None:
+        """Close a path whose callee may not serve."""
+        assert path.callee is not None
+        keys = service_prefix(path.request.service)
+        cause = self._refusal(credentials, path.callee, (keys, READ), (keys, WRITE))
+        if cause is not None:
+            reason = f"its process needs read and write permission on {keys.decode()}"
+            self._close(path, reason, for_callee=cause)
+
+    def _refusal(self, credentials: _Credentials, port: Port, *needs: tuple[bytes, int]) -> Cause | None:
+        """Return why an end lacks one of ``needs``, each a prefix and a permission; None if it has all."""
+        auth = self._auth()
+        if not auth.enabled:
+            return None
+        if not credentials.user:
+            user = self._identify(credentials.token, port.common_name)
+            if not user:
+                return Cause.LOST if user is None else Cause.UNAUTHENTICATED
+            credentials.user = user
+        if all(auth.permits(credentials.user, prefix, end_of(prefix), kind) for prefix, kind in needs):
+            return None
+        return Cause.DENIED
