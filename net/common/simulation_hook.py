@@ -15,6 +15,11 @@ class SimulationHook(Generic[T]):
     def __init__(self) -> None:
         self._receiver: Callable[[T], None] | None = None
 
+    @property
+    def is_active(self) -> bool:
+        """Whether a value would reach a run. A hot path checks this before it creates one."""
+        return self._receiver is not None
+
     def send(self, value: T) -> None:
         receiver = self._receiver  # another thread may end the run between the check and the call
         if receiver is not None:

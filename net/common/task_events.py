@@ -44,6 +44,21 @@ class TaskAttempt(NamedTuple):
 TASK_ATTEMPTS: Final = SimulationHook[TaskAttempt]()
 
 
+class RemoteTaskEvent(NamedTuple):
+    """For a simulated test: a remote method begins, or has ended. It is sent in the method's task."""
+
+    task: object  # the same for both events
+    method: str  # as in "Session.run"
+    service: str
+    key: str
+    arguments: dict[str, Any]
+    outcome: str = ""  # "" at the start; then "returned", "rejected", "failed" or "cancelled"
+    error: BaseException | None = None
+
+
+REMOTE_TASKS: Final = SimulationHook[RemoteTaskEvent]()
+
+
 class TaskEvent(NamedTuple):
     """A task has started or ended on ``node``, or a key has moved to it."""
 

@@ -583,6 +583,20 @@ class Peers:
             assert opening.result is not None
             yield opening.result
 
+    async def open_for_relay(self, member_id: int) -> Connection:
+        """Return a connection for calls; the caller closes it. Raises as ``open_for_snapshot`` does."""
+        peer = self.peers.get(member_id)
+        if peer is None or not peer.urls:
+            raise ConnectionAbortedError(f"member {member_id:x} is not known")
+        route = peer.last_good_route if peer.last_good_route.url else _Route(peer.urls[0], 0)
+        connection = await self._connect(route)
+        try:
+            await self._handshake(peer, connection, Purpose.RELAY, route.url)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
     # Reverse connections.
 
     def on_ping(self, member_id: int) -> list[ReverseRequest]:

@@ -1,4 +1,4 @@
-"""The client listener: serves HTTP/2, mostly gRPC, and HTTP/1.1 on one port, selected by the first bytes.
+"""The client listener: serves HTTP/2, HTTP/1.1 and links for calls on one port, by the first bytes.
 
 ``ClientServer`` owns the state that connections share: routes, flusher, deadline sweep and limits.
 ``grpc.connection`` runs a connection, ``grpc.flush`` batches writes, and ``core.wire.http2.connection``
@@ -11,12 +11,14 @@ and ``flusher.flush()`` writes them. The Raft loop flushes after each applied ba
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
 
 import trio
 
+from tercet.core.remote.packets import MAGIC as CALLS_MAGIC
 from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.http2.request_head import Route
@@ -42,6 +44,10 @@ _SWEEP_SECONDS = 0.1
 _KEEPALIVE_POLL_SECONDS = 10.0
 
 
+def _may_become(magic: bytes, data: bytes) -> bool:
+    return len(data) < len(magic) and magic.startswith(data)
+
+
 async def _resume_calls(gate: StartupGate, protocol: ServerConnection) -> None:
     while not await gate.wait():
         pass
@@ -61,6 +67,7 @@ class ClientServer(ServerState):
             as soon as it sends a request that is not gRPC, such as a health check. None disables waiting.
         durations: Shared with the gateway. If None, the server has its own.
         flusher: Shared with the Raft loop, which flushes after each batch. If None, the server has its own.
+        relay_handler: Serves a link for calls, given the bytes after its magic. None: it is taken for HTTP.
     """
 
     COMPONENTS = ("flusher", "dispatch_budget")
@@ -77,6 +84,7 @@ class ClientServer(ServerState):
         gate: StartupGate | None = None,
         durations: CallDurations | None = None,
         flusher: Flusher | None = None,
+        relay_handler: Callable[[Connection, bytes], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__(world, methods, limits or ServerLimits(), durations, flusher or Flusher())
         world.probe.add_source(lambda: grpc_samples(self, self.calls_in_flight()))
@@ -84,6 +92,7 @@ class ClientServer(ServerState):
         self._http1 = http1_handler
         self._http_route = None if http1_handler is None else Route(streaming=True, handler=http1_handler)
         self._gate = gate
+        self._relay_handler = relay_handler
         self._connections: dict[GrpcConnection, None] = {}
         self._draining = False
         self._awaiting_bytes: dict[Connection, float] = {}  # first-bytes deadlines, oldest first
@@ -120,6 +129,9 @@ class ClientServer(ServerState):
                     await self._serve_http2(GrpcConnection(self, transport, self._http_route), first_bytes)
                 else:
                     await self._serve_http2_after_start(self._gate, transport, first_bytes)
+                return
+            if first_bytes.startswith(CALLS_MAGIC) and self._relay_handler is not None:
+                await self._relay_handler(transport, first_bytes.removeprefix(CALLS_MAGIC))
                 return
             log_unexpected_tls(self.world, transport, first_bytes)
             if first_bytes and self._http1 is not None:
@@ -164,8 +176,7 @@ class ClientServer(ServerState):
         self._awaiting_bytes[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
         self._awaiting_wake.unpark()
         try:
-            # Read on while the bytes so far could still become the HTTP/2 preface.
-            while len(data) < len(_HTTP2_MAGIC) and _HTTP2_MAGIC.startswith(data):
+            while _may_become(_HTTP2_MAGIC, data) or _may_become(CALLS_MAGIC, data):
                 more = await transport.receive(_FIRST_BYTES)
                 if not more:
                     break

@@ -1,4 +1,4 @@
-"""The metrics of one client: its tasks and its mirrors. Only the client's event loop may use them."""
+"""The metrics of one client: its tasks, calls and mirrors. Only the client's event loop may use them."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 if TYPE_CHECKING:
-    from .metrics import Labels, Sample
+    from .metrics import HistogramSample, Labels, Sample, Source
 
 
 class _Series(NamedTuple):
@@ -28,6 +30,8 @@ class ClientMetrics:
     """Counters and gauges. ``metric_names.DEFINITIONS`` has their types and help texts."""
 
     def __init__(self) -> None:
+        #: Each returns further samples.
+        self.sources: list[Source] = []
         self._totals: defaultdict[_Series, Total] = defaultdict(Total)
         self._measured: list[tuple[_Series, Callable[[], float]]] = []
 
@@ -45,7 +49,7 @@ class ClientMetrics:
         finally:
             self._measured.remove(gauge)
 
-    def samples(self, **labels: str) -> list[Sample]:
+    def samples(self, **labels: str) -> list[Sample | HistogramSample]:
         """Return the current values, each with these further labels."""
         from .metrics import Sample  # lazy: slow to import
 
@@ -53,10 +57,11 @@ class ClientMetrics:
         for series, read in self._measured:
             value = read()
             values[series] = max(value, values.get(series, value))
-        return [
-            Sample(series.metric, value, (*series.labels, *labels.items()))
-            for series, value in values.items()
-        ]
+        samples: list[Sample | HistogramSample] = []
+        samples += [Sample(series.metric, value, series.labels) for series, value in values.items()]
+        for source in self.sources:
+            samples += source()
+        return [replace(sample, labels=(*sample.labels, *labels.items())) for sample in samples]
 
     def render(self, process: str) -> str:
         """Return the samples in Prometheus' text format, with the label ``process``."""

@@ -182,13 +182,17 @@ class Metrics:
         return text
 
 
-def render_samples(samples: Iterable[Sample]) -> str:
-    """Render only these counters and gauges in the Prometheus text format."""
+def render_samples(samples: Iterable[Sample | HistogramSample]) -> str:
+    """Render only these samples in the Prometheus text format."""
     scalars: dict[str, dict[Labels, float]] = {}
+    histograms: dict[str, dict[Labels, Histogram]] = {}
     for sample in samples:
-        scalars.setdefault(sample.metric, {})[sample.labels] = sample.value
+        if isinstance(sample, HistogramSample):
+            histograms.setdefault(sample.metric, {})[sample.labels] = Histogram.of(sample)
+        else:
+            scalars.setdefault(sample.metric, {})[sample.labels] = sample.value
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(MetricsSnapshot(scalars, {}, frozenset(), always=frozenset()))
+    registry.register(MetricsSnapshot(scalars, histograms, frozenset(), always=frozenset()))
     return generate_latest(registry).decode()
 
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 import trio
 
 from ..common.work_budget import WorkBudget
-from ..world import Connection
+from ..world import Connection, DetachedConnection, detached
 from .host_names import prepare_dial, verify_host
 from .verify import CertificateRejected
 
@@ -242,6 +242,11 @@ class TlsConnection:
         if self._deliver(on_data):
             await self._transport.receive_each(on_ciphertext, urgent=urgent)
 
+    def detach(self) -> _DetachedTls | None:
+        """See ``net.world.detached``."""
+        transport = detached(self._transport)
+        return None if transport is None else _DetachedTls(self, transport)
+
     def _deliver(self, on_data: Callable[[bytes], bool]) -> bool:
         """Pass all complete records to ``on_data``. Return False at EOF, or if it returns False.
 
@@ -346,6 +351,25 @@ class TlsConnection:
     def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
+
+
+class _DetachedTls:
+    """The ``DetachedConnection`` of a ``TlsConnection``."""
+
+    def __init__(self, tls: TlsConnection, transport: DetachedConnection) -> None:
+        self.descriptor = transport.descriptor
+        self.try_send = tls.try_send
+        self.close = tls.close
+        self._tls = tls
+        self._transport = transport
+
+    def receive_ready(self, on_data: Callable[[bytes], bool]) -> bool:
+        self._transport.receive_ready(self._feed)
+        return self._tls._deliver(on_data)
+
+    def _feed(self, data: bytes) -> bool:
+        self._tls._feed(data)
+        return True
 
 
 def _common_name(certificate: dict[str, Any]) -> str:

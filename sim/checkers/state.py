@@ -154,7 +154,7 @@ class StateChecker:
         if has_kept_token:
             detail = "it keeps the tokens from before the snapshot, which may have invalidated them"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
-        if services._authenticator._last_version != member.replica.machine.auth.active_revision:
+        if services.authenticator._last_version != member.replica.machine.auth.active_revision:
             detail = "the snapshot does not wake the streams that wait for a change of permissions"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
         for watcher, before in member.positions.items():
@@ -177,7 +177,7 @@ def _add_stand_in_token(member: _Member) -> None:
 
     Few installations skip an entry that invalidates a real token. Remove this one within the same step.
     """
-    provider = member.services._authenticator._tokens
+    provider = member.services.authenticator._tokens
     if isinstance(provider, SimpleProvider):
         provider._tokens._tokens[_STAND_IN_TOKEN] = ("a deleted user", inf)
 
@@ -185,7 +185,7 @@ def _add_stand_in_token(member: _Member) -> None:
 def _remove_stand_in_token(member: _Member) -> bool:
     """Undo ``_add_stand_in_token``. Return whether the member's next request would have found the token."""
     is_accepted = _STAND_IN_TOKEN in _tokens_of(member)._tokens
-    provider = member.services._authenticator._tokens
+    provider = member.services.authenticator._tokens
     if isinstance(provider, SimpleProvider):
         provider._tokens._tokens.pop(_STAND_IN_TOKEN, None)
     return is_accepted
@@ -193,7 +193,7 @@ def _remove_stand_in_token(member: _Member) -> bool:
 
 def _tokens_of(member: _Member) -> SimpleTokens:
     """Return a copy of the simple tokens that the member's next request would find."""
-    provider = member.services._authenticator._tokens
+    provider = member.services.authenticator._tokens
     tokens = SimpleTokens(0.0)
     if isinstance(provider, SimpleProvider):
         # A request first applies the token events that the auth store has queued, so the copy does too.

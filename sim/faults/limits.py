@@ -159,7 +159,7 @@ async def expire_tokens(operator: SimOperator, client: RpcClient, task: Task) ->
         return
     await client.world.clock.sleep(_LOGIN_SECONDS)
     for services in operator.cluster.services.values():
-        provider = services._authenticator._tokens
+        provider = services.authenticator._tokens
         if isinstance(provider, SimpleProvider):
             tokens = provider._tokens._tokens
             for key, (user, _expiry) in tokens.items():

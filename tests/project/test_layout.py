@@ -36,6 +36,7 @@ NOT_DRIVERS = {
     "net/common/system_clock.py",
     "net/client/bridges/asyncio_bridge.py",
     "net/client/bridges/asyncio_cancellation.py",
+    "net/client/bridges/asyncio_loop.py",
     "net/client/bridges/blocking_bridge.py",
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",

@@ -329,6 +329,10 @@ class Connector:
 
     # For ``ClusterConnector`` to override.
 
+    def is_own_cluster(self, cluster_id: int) -> bool:
+        """Return whether the client may use a server of this cluster."""
+        return True
+
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""
         channel = await self._connect(url, authority, lap)

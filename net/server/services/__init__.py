@@ -64,7 +64,7 @@ class Services:
 
     COMPONENTS = (
         "leases", "_leader", "health_monitor", "console.overview", "read_scheduler", "write_queue",
-        "_write_responses", "_key_waiters", "_authenticator", "_dispatcher", "_services",
+        "_write_responses", "_key_waiters", "authenticator", "_dispatcher", "_services",
     )  # fmt: skip
 
     def __init__(
@@ -80,7 +80,7 @@ class Services:
             world,
             parts,
             config,
-            self._authenticator,
+            self.authenticator,
             self.health_monitor,
             self.request_recorder,
             create_player,
@@ -125,7 +125,7 @@ class Services:
             client_cert_auth=config.client_tls.client_cert_auth,
             on_invalid_token=self.request_recorder.on_invalid_token,
         )
-        self._authenticator = authenticator
+        self.authenticator = authenticator
         self.traffic = TrafficMonitor(world, partial(display_name, self._tokens), self.request_recorder)
         #: The transports record the duration of each call here.
         self.durations = CallDurations(world)
@@ -151,7 +151,7 @@ class Services:
             world,
             replica,
             self._responses,
-            self._authenticator,
+            self.authenticator,
             self.traffic,
             election_timeout=config.election_timeout_ms / 1000,
             fragment_bytes=config.max_request_bytes,
@@ -165,7 +165,7 @@ class Services:
             world,
             replica,
             self._responses,
-            self._authenticator,
+            self.authenticator,
             self.leases,
             self._leader,
             self.quota,
@@ -174,7 +174,7 @@ class Services:
             limits=config.shared_limits,
         )
         self._machines = MachineService(
-            world, parts, config, self._responses, self._authenticator, self.quota, self.write_queue
+            world, parts, config, self._responses, self.authenticator, self.quota, self.write_queue
         )
         self.rollout = self._machines.rollout
         machine_names = [definition.name for definition in config.machines]
@@ -188,7 +188,7 @@ class Services:
         """Create the remaining services, and return a dispatcher with the methods of all services."""
         replica = parts.replica
         responses = self._responses
-        authenticator = self._authenticator
+        authenticator = self.authenticator
         reads = self.read_scheduler
         methods = Dispatcher(
             world.probe, replica, authenticator, responses, reads, self.traffic, self.request_recorder
@@ -254,7 +254,7 @@ class Services:
             nursery.start_soon(self.leases.run)
             nursery.start_soon(self._leader.run)
             nursery.start_soon(self._lease.run)
-            nursery.start_soon(self._authenticator.run)
+            nursery.start_soon(self.authenticator.run)
             nursery.start_soon(self.read_scheduler.run)
             nursery.start_soon(self.write_queue.run)
             nursery.start_soon(self._write_responses.run)

@@ -12,20 +12,21 @@ from tests.support.paths import ROOT
 CLIENT = ROOT / "net" / "client"
 CLASSES = {
     node.name: node
-    for path in (*CLIENT.glob("*.py"), *CLIENT.glob("recipes/*.py"), *CLIENT.glob("mirror/*.py"))
+    for pattern in ("*.py", "recipes/*.py", "mirror/*.py", "remote/target.py")
+    for path in CLIENT.glob(pattern)
     for node in ast.walk(ast.parse(path.read_text()))
     if isinstance(node, ast.ClassDef)
 }
 #: Rewrites that turn an async signature into the blocking one.
 REWRITES = (
     (r"Awaitable\[(\w+)\]", r"\1"),
-    (r"AbstractAsyncContextManager|AsyncIterator", "AbstractContextManager"),
+    (r"AbstractAsyncContextManager|(?<=-> )AsyncIterator", "AbstractContextManager"),
     (r"Observer", "SyncIterator"),
     (r"Pages\[AnyStr\]", "SyncIterator[Listing[AnyStr]]"),
     (r"\w+", lambda word: f"Sync{word[0]}" if f"Sync{word[0]}" in CLASSES else word[0]),
 )
 ONLY_SYNC = {"close", "sleep"}
-ONLY_ASYNC = {"commit", "leadership", "leave", "plain_handle", "spread", "work"}
+ONLY_ASYNC = {"commit", "leadership", "leave", "plain_handle", "serve", "spread", "work"}
 
 
 def signatures(name: str, ignored: set[str]) -> list[str]:

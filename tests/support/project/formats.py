@@ -22,6 +22,7 @@ from msgspec import inspect as types
 
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import BACKUP_FORMAT, DATA_FORMAT
+from tercet.core.remote.packets import CALLS_VERSION
 from tercet.core.wire.peer import FORMAT_VERSION
 from tercet.net.statemachine.admin.export_file import EXPORT_FORMAT
 
@@ -34,6 +35,7 @@ VERSIONS = {
     "peer": FORMAT_VERSION,
     "backup": BACKUP_FORMAT,
     "export": EXPORT_FORMAT,
+    "calls": CALLS_VERSION,
 }
 
 
@@ -61,6 +63,8 @@ PARTS = {
     "machines": Part("data peer backup export", "net/statemachine/"),
     "backup": Part("backup", "core/etcd/schema core/etcd/bbolt/format"),
     "export": Part("export", "net/statemachine/admin/export_file"),
+    "calls": Part("calls", "core/remote/"),
+    "served": Part("data backup", "core/remote/keys"),
     "log": Part(
         "apply",
         """core/apply_version core/auth/commands core/command core/force_new_cluster core/machine
@@ -87,6 +91,7 @@ EXEMPT = {
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {
     "response_type": ["_KeysHash", "_StateHashes"],
+    "body_type": ["Hello", "Welcome", "Open", "Accept", "Close"],
     "cls": ["Incarnation"],
     "kind": ["User", "Role"],
     "form": ["_ByName", "_ByPosition"],
@@ -257,7 +262,7 @@ def differences(old: Formats, new: Formats) -> list[str]:
 
 def unversioned(old: Formats, new: Formats) -> list[str]:
     """Return the differences that lack a new version, each with the versions that it needs."""
-    raised = {name for name, number in new.versions.items() if number > old.versions[name]}
+    raised = {name for name, number in new.versions.items() if number > old.versions.get(name, 0)}
     problems = []
     for difference in differences(old, new):
         sign, part, _ = difference.split(" ", 2)

@@ -235,7 +235,7 @@ def test_lease_is_not_granted_if_auth_was_enabled_since_its_check() -> None:
     async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         await _as_root(harness, "Auth/AuthDisable", rpc.AuthDisableRequest())
         services, node = harness.services, cast("Any", harness.member)
-        caller = Caller(FakeCall(b"", {}), node, services._authenticator, services.read_scheduler)
+        caller = Caller(FakeCall(b"", {}), node, services.authenticator, services.read_scheduler)
         await caller.require(check_user)
         await harness.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
         with pytest.raises(RpcError, match="user name is empty"):

@@ -1,0 +1,11 @@
+"""Calls between processes: ``tercet.remote``, and ``serve``, ``at`` and ``served`` of a client.
+
+``core.remote`` has the protocol, and defines *endpoint*, *link* and *circuit*.
+
+- ``method``, ``signature`` and ``failure``: the decorator, and how values and exceptions cross.
+- ``directory``, ``registration``, ``leases`` and ``attachment``: the served keys, and the link to a member.
+  These run on the client's Trio loop.
+- ``driver``, with ``calls`` and ``hosting``: one endpoint, on the loop of the application. ``loop``
+  lists the operations that differ between two loops. ``trio_loop`` and ``bridges.asyncio_loop`` supply them.
+- ``target`` and ``interface``: what the methods of a client return.
+"""

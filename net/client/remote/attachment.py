@@ -1,0 +1,131 @@
+"""Keep one endpoint linked to a member. This runs on the client's loop.
+
+The link follows the client's own connection, which leaves a member that has lost its quorum. A member that
+cannot relay, or that starts or stops, is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.remote.packets import MAGIC
+from tercet.net.connections.backoff import Backoff
+from tercet.net.connections.dial import Dialer
+from tercet.net.connections.pipes import CannotRelay, ConnectionPipe, Pipe, greet
+
+from ..rpc.client import RpcClient
+from ..rpc.connector import DIAL_SECONDS_MAX
+
+_FOLLOW_POLL_SECONDS: Final = 1.0
+
+#: Runs a link until its pipe is closed. It sets the event once that link takes no further circuit.
+RunLink = Callable[[Pipe, trio.Event], Awaitable[None]]
+
+
+class Attachment:
+    """The links of one endpoint.
+
+    Attributes:
+        problem: Why there is no link, for the message of a call; "" unless the last attempt has failed.
+    """
+
+    def __init__(self, client: RpcClient, secret: bytes, run_link: RunLink) -> None:
+        self.problem = ""
+        self._client = client
+        self._secret = secret
+        self._run_link = run_link
+        self._clock = client.world.clock
+        # With "h2", a proxy that terminates TLS would expect HTTP/2.
+        self._dialer = Dialer(client.world, client.connector.settings.tls, protocols=("http/1.1",))
+        self._url = ""  # of the newest link
+
+    async def run(self) -> None:
+        """Open a link whenever the endpoint has none for new circuits, until cancelled."""
+        backoff = Backoff(self._client.world)
+        pipe: Pipe | None = None
+        async with trio.open_nursery() as nursery:
+            while True:
+                pipe = pipe or await self._open(backoff)
+                opened_at = self._clock.monotonic()
+                retired = trio.Event()
+                nursery.start_soon(self._run_link, pipe, retired)
+                pipe = await self._wait_for_move(retired)
+                if self._clock.monotonic() > opened_at + _FOLLOW_POLL_SECONDS:
+                    backoff.reset()
+                elif (
+                    pipe is None
+                ):  # a member that closes each link at once must not be dialed in a tight loop
+                    await backoff.sleep()
+
+    async def _open(self, backoff: Backoff) -> Pipe:
+        """Try the endpoints in turn until one accepts. The time for each doubles with each lap."""
+        client = self._client
+        seconds = client.connector.settings.keepalive.dial
+        while True:
+            try:
+                pipe = await self._open_any(seconds)
+            except (OSError, TercetError) as problem:
+                self.problem = str(problem)
+            else:
+                self.problem = ""
+                return pipe
+            seconds = min(2 * seconds, DIAL_SECONDS_MAX)
+            await backoff.sleep()
+
+    async def _open_any(self, seconds: float) -> Pipe:
+        client = self._client
+        if client.attach_locally is not None:
+            return client.attach_locally(self._secret)
+        await client.connection()  # this selects a member that responds
+        urls = client.connector.endpoints.urls
+        first = urls.index(client.connector.endpoints.selected.url)
+        problems: dict[str, OSError] = {}
+        for url in (*urls[first:], *urls[:first]):
+            try:
+                return await self._dial(url, seconds)
+            except OSError as problem:
+                problems[url] = problem
+        text = "; ".join(f"{url}: {problem}" for url, problem in problems.items())
+        if any(isinstance(problem, CannotRelay) for problem in problems.values()):
+            text += ". Upgrade the members, and connect to them directly or through a TCP balancer"
+        raise ConnectionError(text)
+
+    async def _dial(self, url: str, seconds: float) -> Pipe:
+        """Return a greeted link to a member of the client's cluster. Raises ``OSError``."""
+        connector = self._client.connector
+        with self._clock.timeout(seconds):
+            connection = await self._dialer.dial(url, first_address=connector.endpoints.lap)
+            try:
+                welcome = await greet(connection, prefix=MAGIC, secret=self._secret)
+                if not connector.is_own_cluster(welcome.cluster_id):
+                    raise ConnectionError(f"it belongs to the cluster {welcome.cluster_id:x}")
+            except BaseException:
+                connection.close()
+                raise
+            self._url = url
+            return ConnectionPipe(connection)
+        raise TimeoutError("no response")
+
+    async def _wait_for_move(self, retired: trio.Event) -> Pipe | None:
+        """Return a link to the member that the client has moved to; None if the link is retired first."""
+        client = self._client
+        if client.attach_locally is not None:
+            await retired.wait()
+            return None
+        restores = client.restores
+        tried = None  # the client's connection, when its member last refused a link
+        while not retired.is_set():
+            connection = client.connector.current
+            url = client.connector.endpoints.selected.url
+            if connection not in (None, tried) and (url != self._url or restores != client.restores):
+                tried = connection
+                with suppress(OSError):
+                    return await self._dial(url, client.connector.settings.keepalive.dial)
+            with self._clock.timeout(_FOLLOW_POLL_SECONDS):
+                await retired.wait()
+        return None

@@ -1,0 +1,234 @@
+"""A client's copy of the served keys of one class. It stays in use while the cluster has no quorum.
+
+One read loads it, and one watch updates it. It may be stale: a call then reaches a former instance, or one
+that has ended and says so. The same watch tells this client's instances that they have lost their keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from typing import Final, NamedTuple, Protocol
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.remote.keys import Address, address_of, end_of, service_prefix
+from tercet.net.connections.backoff import Backoff
+
+from ..lease import LeaseLost
+from ..observe import is_transient
+from ..rpc.client import RpcClient
+from ..rpc.errors import ClusterRestored, Compacted
+from ..rpc.values import KeyValue
+
+#: A copy that nothing has used for one or two such periods is dropped.
+CACHE_SECONDS: Final = 60.0
+
+
+class Route(NamedTuple):
+    """The instance that has a key."""
+
+    endpoint: int
+    instance: int
+    token: int
+    value: bytes  # of its row
+
+
+class Owner(Protocol):
+    """An instance of this client, from before its row is written until its block has ended."""
+
+    address: Address
+    token: int  # 0: it has no row, as far as it knows
+
+    def lose(self, error: TercetError) -> None:
+        """Its row is gone, or nothing would notice that."""
+
+
+class Directory:
+    """The served keys of a class. Any thread may call ``find``, and only the client's loop the rest.
+
+    Args:
+        on_unowned_row: Called with each row that is not in ``owners``. A late write may have created it.
+
+    Attributes:
+        revision: The copy has every change up to this one; 0 if it is not loaded.
+        owners: This client's instances, by the names of their rows.
+        own_unkeyed: The routes to those without a key, which need no row for calls of this client.
+    """
+
+    def __init__(
+        self, client: RpcClient, service: str, on_unowned_row: Callable[[Address, bytes], None]
+    ) -> None:
+        self.revision = 0
+        self.owners: dict[bytes, Owner] = {}
+        self.own_unkeyed: dict[str, Route] = {}
+        self._client = client
+        self._prefix = service_prefix(service)
+        self._on_unowned_row = on_unowned_row
+        self._routes: dict[str, Route] = {}
+        self._waiters: dict[str, dict[trio.CancelScope, None]] = {}  # by key
+        self._error: TercetError | None = None  # which has ended the last attempt to follow
+        self._is_following = False
+        self._was_used = False
+
+    def find(self, key: str) -> Route | None:
+        """Return the instance of a key; None if it has none, or if the copy is not loaded."""
+        self._was_used = True
+        return self._routes.get(key) or self.own_unkeyed.get(key)
+
+    async def wait_for_change(self, key: str, known: Route | None, seconds: float) -> None:
+        """Wait up to ``seconds`` until ``find`` returns another value than ``known``.
+
+        Raises:
+            Rejected: The user may not read the keys, or the cluster is another one.
+        """
+        self.follow()
+        with self._client.world.clock.timeout(seconds) as scope:
+            waiters = self._waiters.setdefault(key, {})
+            waiters[scope] = None
+            try:
+                if self.find(key) == known:
+                    await trio.sleep_forever()
+            finally:
+                del waiters[scope]
+                if not waiters:
+                    del self._waiters[key]
+        if self._error is not None:
+            raise copy(self._error)
+
+    def follow(self) -> None:
+        """Load the copy and keep it current, unless that is under way."""
+        if not self._is_following:
+            self._is_following = True
+            self._error = None
+            self._client.connector.tasks.start_soon(self._follow)
+
+    def add_own(self, address: Address, token: int, value: bytes) -> bool:
+        """Record a row that this client has just written. Return False if it is already gone."""
+        route = self._routes.get(address.key)
+        if route is not None and route.token >= token:
+            return route.token == token
+        if self.revision >= token:
+            return False
+        self._put(address.key, Route(address.endpoint, address.instance, token, value))
+        return True
+
+    def forget(self, address: Address) -> None:
+        """Remove the route to an instance that has ended."""
+        route = self._routes.get(address.key)
+        if route is not None and (route.endpoint, route.instance) == (address.endpoint, address.instance):
+            del self._routes[address.key]
+            self._wake(address.key)
+
+    def _put(self, key: str, route: Route) -> None:
+        present = self._routes.get(key)
+        if present is None or present.token <= route.token:  # ``add_own`` may be ahead of the watch
+            self._routes[key] = route
+            self._wake(key)
+
+    def _wake(self, key: str) -> None:
+        for scope in self._waiters.get(key, ()):
+            scope.cancel()
+
+    def _is_needed(self) -> bool:
+        return bool(self.owners or self._waiters or self._was_used)
+
+    async def _follow(self) -> None:
+        """Keep the copy current while it is needed, or until an error that no retry can fix."""
+        backoff = Backoff(self._client.world)
+        loaded_after_restores: int | None = None
+        try:
+            while self._is_needed():
+                try:
+                    if loaded_after_restores != self._client.restores:
+                        await self._load(may_go_back=loaded_after_restores is not None)
+                        loaded_after_restores = self._client.restores
+                    await self._watch(backoff)
+                except TercetError as error:
+                    if not is_transient(error):
+                        self._fail(error)
+                        return
+                    if isinstance(error, Compacted):
+                        loaded_after_restores = -1 if isinstance(error, ClusterRestored) else None
+                    await backoff.sleep()
+        finally:
+            self._is_following = False
+            self._routes = {}
+            self.revision = 0
+
+    async def _load(self, *, may_go_back: bool) -> None:
+        """Replace the copy with the state of the connected member, unless that member is behind the copy."""
+        result = await self._client.get(self._prefix, range_end=end_of(self._prefix), serializable=True)
+        revision = result.header.revision
+        if revision < self.revision and not may_go_back:
+            return  # the watch then fails again, because its revision is still compacted
+        routes = {}
+        for row in sorted(result.kvs, key=lambda row: row.create_revision):
+            if address := self._address_of_live(row):
+                routes[address.key] = Route(
+                    address.endpoint, address.instance, row.create_revision, row.value
+                )
+        for owner in list(self.owners.values()):
+            key = owner.address.key
+            if owner.token > revision and not may_go_back:
+                if key in self._routes:
+                    routes[key] = self._routes[key]
+            elif owner.token and (key not in routes or routes[key].token != owner.token):
+                owner.lose(_lost(owner.address))
+        self._routes = routes
+        self.revision = revision
+        for key in self._waiters:
+            if key in routes:
+                self._wake(key)
+
+    def _address_of_live(self, row: KeyValue[bytes]) -> Address | None:
+        address = address_of(row.key) if row.lease else None
+        if address is not None and row.key not in self.owners:
+            self._on_unowned_row(address, row.key)
+        return address
+
+    async def _watch(self, backoff: Backoff) -> None:
+        """Apply the changes until the copy is no longer needed."""
+        watch = self._client.watch(
+            self._prefix,
+            range_end=end_of(self._prefix),
+            start_revision=self.revision + 1,
+            track_progress=True,
+        )
+        async with watch:
+            while self._is_needed():
+                self._was_used = False
+                with self._client.world.clock.timeout(CACHE_SECONDS):
+                    async for batch in watch:
+                        backoff.reset()
+                        for event in batch.events:
+                            self._apply(event.kv)
+
+    def _apply(self, row: KeyValue[bytes]) -> None:
+        """Apply one event. The row of a deletion has no lease."""
+        self.revision = row.mod_revision
+        if address := self._address_of_live(row):
+            self._put(address.key, Route(address.endpoint, address.instance, row.create_revision, row.value))
+            return
+        address = address_of(row.key)
+        owner = self.owners.get(row.key)
+        # An instance without a key writes the same row again after a loss, and this event may precede that.
+        if address is not None and (owner is None or owner.token < row.mod_revision):
+            self.forget(address)
+            if owner is not None and owner.token:
+                owner.lose(_lost(address))
+
+    def _fail(self, error: TercetError) -> None:
+        self._error = error
+        for key in self._waiters:
+            self._wake(key)
+        for owner in list(self.owners.values()):
+            owner.lose(copy(error))
+
+
+def _lost(address: Address) -> LeaseLost:
+    return LeaseLost(
+        f"this {address.service} no longer has the key {address.key!r}: another instance has taken it, or its"
+        " lease has ended"
+    )

@@ -1,0 +1,148 @@
+"""Carry out the effects of one ``Endpoint`` on the loop of the application."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+from trio.lowlevel import enable_ki_protection
+
+from tercet.core.errors import TercetError
+from tercet.core.remote.callee import Task
+from tercet.core.remote.endpoint import Endpoint
+from tercet.core.remote.packets import Link, ProtocolError
+
+from ..rpc.client import RpcClient
+from .attachment import Attachment
+from .loop import Loop, Writer
+from .method import RemoteMethod
+from .metrics import MethodMetrics
+
+LOGGER: Final = logging.getLogger("tercet.remote")
+
+
+class TaskRunner(Protocol):
+    """The part of ``Host`` that the driver calls."""
+
+    def start_tasks(self) -> None: ...
+
+    def cancel_task(self, task: Task) -> None: ...
+
+
+class _Wire(NamedTuple):
+    writer: Writer
+    on_retired: Callable[[], object]  # may be called more than once
+
+
+class Driver:
+    """One endpoint and its links. Only its loop may use it.
+
+    Attributes:
+        is_closed: The client was closed.
+    """
+
+    def __init__(self, client: RpcClient, loop: Loop) -> None:
+        secret = client.world.rng.stream("secret/endpoint").randbytes(16)
+        self.client = client
+        self.loop = loop
+        self.now = client.world.clock.monotonic
+        self.endpoint = Endpoint(secret, client.request_timeout, self._token)
+        self.attachment = Attachment(client, secret, loop.run_link)
+        self.metrics = defaultdict[RemoteMethod[..., Any, Any], MethodMetrics](MethodMetrics)
+        self.is_closed = False
+        self._host: TaskRunner
+        self._before_tick: Callable[[], None]
+        self._shared = self.endpoint.shared
+        self._wires: dict[Link, _Wire] = {}
+        self._newest_link: Link | None = None
+        self._is_flushing = False
+
+    def start(self, host: TaskRunner, before_tick: Callable[[], None]) -> None:
+        """Open a link, and keep one until the client is closed."""
+        self._host = host
+        self._before_tick = before_tick
+        self.loop.start(self, self.attachment.run)
+
+    def _token(self) -> str:
+        return dict(self.client.metadata).get("token", "")
+
+    async def _renew_token(self) -> None:
+        with suppress(TercetError):  # the calls end with their timeout, and each retry gets here again
+            await self.client.renew_token()
+
+    # What the loop calls.
+
+    def add_link(self, writer: Writer, on_retired: Callable[[], object]) -> Link:
+        """Open circuits on a new link from now on."""
+        link = self._newest_link = self.endpoint.add_link()
+        self._wires[link] = _Wire(writer, on_retired)
+        self.flush()
+        return link
+
+    def remove_link(self, link: Link) -> None:
+        """End the calls and the tasks on a link, and close its pipe. A repeat does nothing."""
+        wire = self._wires.pop(link, None)
+        if wire is not None:
+            wire.writer.close()
+            wire.on_retired()
+            self.endpoint.remove_link(link, "the connection to this process's member has ended")
+            self.flush()
+
+    def on_data(self, link: Link, data: bytes) -> None:
+        """Handle bytes from a link."""
+        endpoint = self.endpoint
+        try:
+            endpoint.receive(link, data, self.now())
+        except ProtocolError as problem:
+            LOGGER.warning("closing the link to a member: %s", problem)
+            self.remove_link(link)
+        if link is self._newest_link and link is not endpoint.link and link in self._wires:
+            self._wires[link].on_retired()
+        if endpoint.needs_token:
+            endpoint.needs_token = False
+            self.loop.start_on_client(self._renew_token)
+        self.flush()
+
+    def tick(self) -> None:
+        """Let ``TICK_SECONDS`` pass."""
+        self._before_tick()
+        for link in self.endpoint.tick(self.now()):
+            self.remove_link(link)
+        self.flush()
+
+    def close(self) -> None:
+        """End all calls and tasks, because the client is closed."""
+        self.is_closed = True
+        self.endpoint.close("the client was closed")
+        for link in list(self._wires):
+            self.remove_link(link)
+        self.flush()
+
+    @enable_ki_protection
+    def flush(self) -> None:
+        """Carry out all effects. An embedded member may respond at once, which only adds to them."""
+        if self._is_flushing:
+            return
+        self._is_flushing = True
+        shared = self._shared
+        try:
+            while True:
+                if shared.cancelled:
+                    self._host.cancel_task(shared.cancelled.pop())
+                    continue
+                if shared.changed:
+                    for owner in shared.changed:
+                        self.loop.wake(owner)
+                    shared.changed.clear()
+                if shared.ready:
+                    self._host.start_tasks()
+                if not (shared.dirty or shared.unsent):
+                    return
+                for link, data in self.endpoint.flush(self.now()):
+                    if wire := self._wires.get(link):
+                        wire.writer.write(data)
+        finally:
+            self._is_flushing = False

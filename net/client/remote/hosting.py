@@ -1,0 +1,312 @@
+"""The callee's side of an endpoint: its instances, and a task for each call."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from contextvars import Context, copy_context
+from functools import lru_cache, partial
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from tercet.core.remote.callee import Task
+from tercet.core.remote.circuit import Waitable
+from tercet.core.remote.frames import Outcome
+from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTaskEvent
+from tercet.net.common.user_errors import exc_info_of
+
+from ..recipes.mutex import LockHandle
+from ..recipes.task_errors import class_names, describe_error, is_bug
+from .driver import LOGGER, Driver
+from .failure import Failure, Kind, failure_of, refusal, withheld
+from .loop import TaskGroup
+from .method import RemoteMethod, remote_methods, service_of
+from .signature import Mismatch, OtherCaller, read_declaration
+
+#: The tasks that begin in one iteration of the loop. An embedded member shares that loop.
+STARTS_MAX: Final = 64
+#: A generator whose timeouts end this many waits for its reader in a row then waits regardless of them.
+_OVERRUNS_MAX: Final = 4
+#: Of the equal errors of one method, one is logged in this many seconds.
+_LOG_INTERVAL_SECONDS: Final = 10.0
+_GRACE_POLL_SECONDS: Final = 0.02
+
+
+class Instance(Waitable):
+    """An object and the calls that run on it. Raises ``TypeError`` if its class cannot be served.
+
+    Attributes:
+        held: What its methods get as ``held``; None if it has no key.
+        is_open: It takes new calls.
+    """
+
+    __slots__ = ("context", "group", "held", "is_open", "key", "kind", "service", "target", "tasks")
+
+    def __init__(self, target: object) -> None:
+        if isinstance(target, type):
+            raise TypeError(f"serve needs an instance, got the class {target.__name__}")
+        self.waiters = []
+        self.target = target
+        kind: Any = type(target)
+        self.kind = kind
+        self.service = _checked_service(kind)
+        self.key = ""
+        self.held: LockHandle | None = None
+        self.is_open = False
+        self.tasks: dict[Task, None] = {}
+        self.context: Context
+        self.group: TaskGroup
+
+
+@lru_cache(1024)
+def _checked_service(kind: type) -> str:
+    """Like ``service_of``, but also raise now for a type that a call would fail to send."""
+    for method in remote_methods(kind).values():
+        _ = method.signature
+    return service_of(kind)
+
+
+class _Binding(NamedTuple):
+    """A method of this process, as one caller has declared it."""
+
+    method: RemoteMethod[..., Any, Any]
+    caller: OtherCaller | None
+
+
+@lru_cache(256)
+def _bind(kind: type, declaration: bytes) -> _Binding | Failure:
+    try:
+        declared = read_declaration(declaration)
+        method = remote_methods(kind).get(declared.name)
+        if method is None:
+            raise Mismatch("its class has no such method")
+        return _Binding(method, method.signature.compare(declared))
+    except Mismatch as problem:
+        return refusal(str(problem))
+
+
+class Host:
+    """The instances of one endpoint."""
+
+    def __init__(self, driver: Driver) -> None:
+        self.instances: dict[int, Instance] = {}  # by number
+        self._driver = driver
+        self._loop = driver.loop
+        self._starting: dict[Task, Instance] = {}  # spawned, and not yet running
+        self._running: dict[Task, Instance] = {}
+        self._logged: dict[tuple[str, tuple[str, ...]], tuple[float, int]] = {}  # the time, and errors since
+
+    @asynccontextmanager
+    async def hosting(self, number: int, instance: Instance, grace: float) -> AsyncIterator[None]:
+        """Run the calls of an instance during the body, with its context variables. The exit awaits them."""
+        async with self._loop.open_group() as instance.group:
+            instance.context = copy_context()
+            instance.context.run(CURRENT_TASK.set, (instance.service, instance.key))
+            instance.is_open = True
+            self.instances[number] = instance
+            try:
+                yield
+                instance.is_open = False
+                await self._let_finish(instance, grace)
+            finally:
+                del self.instances[number]
+                self.end_calls(instance)
+                await self._loop.wait_shielded(instance, lambda: not instance.tasks)
+
+    async def _let_finish(self, instance: Instance, grace: float) -> None:
+        driver = self._driver
+        deadline = driver.now() + grace
+        while (instance.tasks or driver.endpoint.has_unsent_results) and driver.now() < deadline:
+            await self._loop.sleep(_GRACE_POLL_SECONDS)
+
+    def end_calls(self, instance: Instance) -> None:
+        """Cancel the calls of an instance, and start no further one."""
+        instance.is_open = False
+        if instance.tasks:
+            for task in list(instance.tasks):
+                task.circuit.cancel(task)
+            self._driver.flush()
+
+    # What the driver calls.
+
+    def start_tasks(self) -> None:
+        """Spawn tasks for the waiting calls, but no more than ``STARTS_MAX`` before one of them has begun."""
+        while len(self._starting) < STARTS_MAX and (task := self._driver.endpoint.next_task()):
+            instance = self.instances.get(task.instance)
+            # The permission of a circuit covers only its own class.
+            if instance is None or not instance.is_open or instance.service != task.circuit.service:
+                task.circuit.end(task, Outcome.ABSENT)
+                continue
+            self._starting[task] = instance
+            instance.tasks[task] = None
+            task.runner = instance.group.spawn(partial(self._run, task), instance.context, instance.service)
+
+    def cancel_task(self, task: Task) -> None:
+        """Cancel a task, or keep it from beginning."""
+        if instance := self._starting.pop(task, None):
+            self._end(task, instance, Outcome.ABSENT, b"")
+        elif instance := self._running.get(task):
+            instance.group.cancel(task.runner)
+
+    # One task.
+
+    async def _run(self, task: Task) -> None:
+        """Run a call to its end. Only a cancellation, or an exception that stops a program, escapes."""
+        instance = self._starting.pop(task, None)
+        if instance is None:
+            return
+        self._running[task] = instance
+        outcome = Outcome.ABSENT
+        value = b""
+        try:
+            await self._loop.check_start()
+            is_lost = instance.held is not None and instance.held.lost
+            if instance.is_open and not is_lost and task.circuit.may_start(task, self._driver.now()):
+                outcome = Outcome.INTERRUPTED
+                outcome, value = await self._call(task, instance)
+        finally:
+            del self._running[task]
+            self._end(task, instance, outcome, value)
+
+    def _end(self, task: Task, instance: Instance, outcome: Outcome, value: bytes) -> None:
+        task.circuit.end(task, outcome, value)
+        task.runner = None
+        del instance.tasks[task]
+        if not instance.tasks and instance.waiters:
+            self._loop.wake(instance)
+        # Other tasks that have begun in this iteration may be about to add their results to the batch.
+        if self._starting:
+            self._loop.flush_soon()
+        else:
+            self._driver.flush()
+
+    async def _call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes]:
+        """Decode the arguments, and run the method."""
+        if self._driver.endpoint.shared.ready:
+            self._loop.flush_soon()  # which spawns further tasks
+        binding = _bind(instance.kind, task.signature)
+        if isinstance(binding, Failure):
+            return Outcome.FAILED, binding.encode()
+        method, caller = binding
+        try:
+            arguments = method.signature.decode_arguments(task.arguments, caller)
+        except Exception as error:
+            return Outcome.FAILED, _refusal_of_arguments(error, task).encode()
+        task.arguments = b""
+        metrics = self._driver.metrics[method]
+        metrics.open_tasks += 1
+        label = "cancelled"
+        failure: Exception | None = None
+        if REMOTE_TASKS.is_active:
+            REMOTE_TASKS.send(RemoteTaskEvent(task, repr(method), instance.service, instance.key, arguments))
+        try:
+            function = getattr(instance.target, method.name)  # a subclass may override it
+            running = function(instance.held, **arguments) if method.takes_held else function(**arguments)
+            if method.is_stream:
+                await self._stream(task, running, method)
+                if task.is_cancelled:  # the generator has caught it, but its reader must not see a normal end
+                    return Outcome.INTERRUPTED, b""
+                value = b""
+            else:
+                value = method.signature.encode_result(await running)
+            label = "returned"
+            if caller is not None and caller.result_problem:
+                return Outcome.FAILED, refusal(caller.result_problem, Kind.UNREADABLE).encode()
+            return Outcome.RETURNED, value
+        except Exception as error:
+            failure = error
+            described = failure_of(error, instance.service, may_read=task.circuit.may_read)
+            label = "rejected" if described.kind is Kind.REJECTED else "failed"
+            if described.kind is not Kind.REJECTED:
+                self._report(error, method, instance)
+            return Outcome.FAILED, described.encode()
+        except BaseExceptionGroup as group:  # a cleanup has failed during a cancellation
+            errors, others = group.split(Exception)
+            if errors is not None:
+                self._report(errors, method, instance)
+            assert others is not None
+            raise others from None
+        finally:
+            metrics.open_tasks -= 1
+            metrics.tasks[label] += 1
+            if REMOTE_TASKS.is_active:
+                REMOTE_TASKS.send(
+                    RemoteTaskEvent(
+                        task, repr(method), instance.service, instance.key, arguments, label, failure
+                    )
+                )
+            failure = None  # its traceback refers to this frame
+
+    async def _stream(
+        self, task: Task, generator: AsyncGenerator[Any, None], method: RemoteMethod[..., Any, Any]
+    ) -> None:
+        """Send the items of a generator.
+
+        Like ``asynccontextmanager``, this throws an interruption in at the ``yield``. The generator's own
+        nurseries and timeouts enclose the waits here, so they must see what they have caused.
+        """
+        circuit = task.circuit
+        encode = method.signature.encode_result
+        flush_soon = self._loop.flush_soon
+        circuit.begin_stream(task)
+        flush_soon()
+        thrown: BaseException | None = None
+        overruns = 0
+        async with aclosing(generator):
+            while True:
+                try:
+                    item = await (generator.asend(None) if thrown is None else generator.athrow(thrown))
+                except StopAsyncIteration:
+                    return
+                finally:
+                    has_caught = thrown is not None
+                    thrown = None
+                if has_caught and task.is_cancelled:
+                    return
+                try:
+                    must_pause = circuit.put(task, encode(item))
+                    if len(task.items) <= 1:
+                        flush_soon()
+                    if must_pause or task.is_cancelled:
+                        overruns += 1
+                        await self._wait_for_reader(task, is_shielded=overruns > _OVERRUNS_MAX)
+                        overruns = 0
+                        if task.is_cancelled:  # it has caught an earlier cancellation, or is shielded
+                            return
+                except GeneratorExit:
+                    raise
+                except BaseException as error:
+                    thrown = error
+
+    async def _wait_for_reader(self, task: Task, *, is_shielded: bool) -> None:
+        def may_continue() -> bool:
+            return task.credit > 0 or task.is_cancelled
+
+        if is_shielded:
+            await self._loop.wait_shielded(task, may_continue)
+        while not may_continue():
+            await self._loop.wait(task)
+        await self._loop.checkpoint()
+
+    def _report(self, error: Exception, method: RemoteMethod[..., Any, Any], instance: Instance) -> None:
+        """Log an unexpected exception. The caller may be gone, or may take it for a fault."""
+        if is_bug(error):
+            self._driver.client.world.report_bug(f"{method} at {instance.key!r}", error)
+        source = (repr(method), class_names(error))
+        logged_at, omitted = self._logged.get(source, (-inf, 0))
+        now = self._driver.now()
+        if now < logged_at + _LOG_INTERVAL_SECONDS:
+            self._logged[source] = (logged_at, omitted + 1)
+            return
+        self._logged[source] = (now, 0)
+        others = f", like {omitted} calls since the last such record" if omitted else ""
+        LOGGER.error("%s at %r has failed%s", method, instance.key, others, exc_info=exc_info_of(error))
+
+
+def _refusal_of_arguments(error: Exception, task: Task) -> Failure:
+    """A validator is the callee's code, so its text obeys the same permission as that of the method."""
+    if isinstance(error, Mismatch):
+        return refusal(str(error))
+    if task.circuit.may_read:
+        return refusal(f"an argument is invalid: {describe_error(error)}")
+    return refusal(withheld("an argument is invalid", task.circuit.service))

@@ -1,0 +1,156 @@
+"""``serve``, ``at`` and ``served`` of one client, which has an endpoint for each loop that uses them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+from tercet.core.remote.keys import Address, Tenure, address_of, check_key, end_of, service_prefix
+from tercet.net.real.client_world import process_name
+
+from ...statemachine.jobs.options import check_seconds
+from ..fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
+from ..lease import check_ttl
+from ..recipes.mutex import Fence, LockHandle
+from ..recipes.work.attempt import Attempt
+from ..rpc.client import RpcClient
+from .calls import Calls
+from .driver import Driver
+from .hosting import Host, Instance
+from .loop import Loop
+from .method import remote_methods, service_of
+from .metrics import method_samples
+from .registration import InstanceHandle, Keys, Registration
+from .target import Target
+
+if TYPE_CHECKING:
+    from tercet.net.telemetry.metrics import HistogramSample, Sample
+
+_REMEDIES: Final = (
+    "Pass held=held, so that the cluster rejects the write after a takeover. A remote method gets that handle"
+    " if its first parameter is `held: tercet.LockHandle`. Or pass held=tercet.UNFENCED if the write may"
+    " apply even then"
+)
+
+
+class _InstanceBlock(Block):
+    """The body of a ``serve`` with a key. A further ``serve`` in it needs no ``held``."""
+
+
+class Side:
+    """The calls and the instances of one loop."""
+
+    def __init__(self, client: RpcClient, keys: Keys, loop: Loop) -> None:
+        self.driver = Driver(client, loop)
+        self.calls = Calls(self.driver, keys)
+        self.host = Host(self.driver)
+        keys.endpoints.add(self.driver.endpoint.id)
+        self.driver.start(self.host, self.calls.withdraw_moved)
+
+
+class Remote:
+    """The state of one client for calls between processes. Any thread may use it.
+
+    Args:
+        member_name: That of the embedded member; "" for a connected client.
+
+    Attributes:
+        sides: By their loops.
+    """
+
+    def __init__(self, client: RpcClient, member_name: str) -> None:
+        self.sides: dict[Hashable, Side] = {}
+        self._client = client
+        self._keys = Keys(client)
+        self._numbers = count(1)
+        # Two containers on one host can have the same name and process ID.
+        suffix = client.world.rng.stream("secret/endpoint").getrandbits(32)
+        self._own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
+        client.metrics.sources.append(self._samples)
+
+    def open_side(self, name: Hashable, loop: Loop) -> Side:
+        """On a loop that has none: create its endpoint."""
+        side = self.sides[name] = Side(self._client, self._keys, loop)
+        return side
+
+    def at(self, side: Callable[[], Side], key: str) -> Target:
+        """See ``Client.at``. ``side`` returns the endpoint of the running loop."""
+        check_key(key)
+        return Target(lambda: side().calls, key)
+
+    def serve(
+        self, side: Callable[[], Side], target: object, key: str | None, held: Fence, ttl: int, grace: float
+    ) -> AbstractAsyncContextManager[Any]:
+        """Check the arguments of ``Client.serve``, and return its block."""
+        instance = Instance(target)
+        check_ttl(ttl)
+        grace = check_seconds("grace", grace)
+        if key is not None:
+            check_key(key)
+            instance.key = key
+            return self._serve_key(side, instance, held, _fence_of(held), ttl, grace)
+        if handle_of(held) is not None:
+            raise TypeError("serve with `held` needs a key: without one, the instance outlasts any lock")
+        for method in remote_methods(instance.kind).values():
+            if method.takes_held:
+                raise TypeError(f"{method} takes `held`, so its instance must be served with a key")
+        instance.key = self._own_key
+        return self._serve_process(side, instance, ttl, grace)
+
+    def _address(self, side: Side, instance: Instance) -> Address:
+        return Address(instance.service, instance.key, side.driver.endpoint.id, next(self._numbers))
+
+    @asynccontextmanager
+    async def _serve_key(
+        self, get_side: Callable[[], Side], instance: Instance, held: Any, fence: LockHandle | None, ttl: int,
+        grace: float,
+    ) -> AsyncIterator[LockHandle]:  # fmt: skip
+        side = get_side()
+        loop = side.driver.loop
+        address = self._address(side, instance)
+        # The body's cleanup may be slow, but the calls must end with the key.
+        on_loss = partial(loop.from_client, partial(side.host.end_calls, instance))
+        registration = Registration(address, Tenure.KEY if fence is None else Tenure.HELD, fence, on_loss)
+        async with loop.scope_on_client(self._keys.hold_key(registration, ttl)):
+            instance.held = handle = InstanceHandle(registration) if fence is None else held
+            with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
+                async with side.host.hosting(address.instance, instance, grace):
+                    yield handle
+
+    @asynccontextmanager
+    async def _serve_process(
+        self, get_side: Callable[[], Side], instance: Instance, ttl: int, grace: float
+    ) -> AsyncIterator[None]:
+        side = get_side()
+        address = self._address(side, instance)
+        async with (
+            side.driver.loop.scope_on_client(self._keys.hold_name(address, ttl)),
+            side.host.hosting(address.instance, instance, grace),
+        ):
+            yield
+
+    def _samples(self) -> Iterator[Sample | HistogramSample]:
+        sides = list(self.sides.values())
+        methods = [pair for side in sides for pair in list(side.driver.metrics.items())]
+        return method_samples((repr(method), metrics) for method, metrics in methods)
+
+
+def _fence_of(held: Fence) -> LockHandle | None:
+    """Return the handle that fences a takeover. Inside a lock or a task, it must not be omitted."""
+    if held is None and all(type(block) is _InstanceBlock or not block.is_open for block in BLOCKS.get()):
+        held = UNFENCED
+    fence = require_fence(held, "serve")
+    if isinstance(fence, Attempt):
+        raise TypeError("the held of a job protects only commands: pass held=tercet.UNFENCED to serve")
+    return fence
+
+
+async def served_keys(client: RpcClient, kind: type) -> list[str]:
+    """See ``Client.served``."""
+    prefix = service_prefix(service_of(kind))
+    result = await client.get(prefix, range_end=end_of(prefix))
+    addresses = (address_of(row.key) for row in result.kvs if row.lease)
+    return sorted({address.key for address in addresses if address is not None})
