@@ -162,6 +162,7 @@ nav:
           - reference/api/recipes.md
           - reference/api/state-machines.md
           - reference/api/jobs.md
+          - reference/api/calls.md
           - reference/api/errors.md
           - reference/api/testing.md
           - reference/api/strategies.md

@@ -21,8 +21,8 @@ ONLY_RECEIVED = {
     "LeadershipChanges", "Livelock", "NeverReached", "Pages", "ProgramExited", "ProgramHung",
     "RequestTimedOut", "RunawayCall", "ServerError", "SimTimeout", "SimulationStuck", "StateLeaked",
     "SyncElection", "SyncIterator", "SyncLeaderHandle", "SyncNamedSubscription", "SyncQueue", "SyncRegistry",
-    "SyncSubscription", "SyncWatchStream", "TableItems", "TableKeys", "TableValues", "TxnOp",
-    "WatchCancelled",
+    "SyncStream", "SyncSubscription", "SyncTarget", "SyncWatchStream", "TableItems", "TableKeys",
+    "TableValues", "TxnOp", "WatchCancelled",
 }  # fmt: skip
 NAMES = sorted(set(tercet.__all__) - {"__version__"} - ONLY_RECEIVED)
 

@@ -39,16 +39,16 @@ class RemoteError(OutcomeUnknown):
 
     Example::
 
-        class Parser:
+        class Printer:
             @tercet.remote
-            async def parse(self, text: str) -> int:
-                return int(text)
+            async def print(self, text: str) -> None:
+                raise OSError("out of paper")
 
-        async with db.serve(Parser(), "parser"):
+        async with db.serve(Printer(), "lobby"):
             try:
-                await db.at("parser").call(Parser.parse, "seven")
+                await db.at("lobby").call(Printer.print, "hello")
             except tercet.RemoteError as error:
-                assert "ValueError" in str(error)
+                assert "out of paper" in str(error)
     """
 
 

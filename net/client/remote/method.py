@@ -72,7 +72,7 @@ class _TakesHeld(Protocol[P, R]):
 def remote(function: _TakesHeld[P, R], /) -> RemoteMethod[P, R, Callable[Concatenate[Fence, P], R]]: ...
 @overload
 def remote(function: Callable[Concatenate[Any, P], R], /) -> RemoteMethod[P, R, Callable[P, R]]: ...
-def remote(function: Callable[..., Any], /) -> RemoteMethod[..., Any, Any]:
+def remote(function: Callable[..., Any], /) -> Any:
     """Let other processes call an async method, or stream an async generator, while ``Client.serve`` runs.
 
     Each call runs in a task of its own, concurrently with the others. The task is cancelled with its caller,

@@ -58,7 +58,7 @@ class Target:
         for its end. If this process is lost, the remote task is cancelled within 5 s.
 
         Args:
-            method: The method of the class, as in ``Session.close``.
+            method: The method, taken from its class and not from an instance.
 
         Raises:
             Unavailable: It has not started, and never will. The key has no instance that responds, that
@@ -105,7 +105,7 @@ class Target:
         unless the generator has raised that.
 
         Args:
-            method: The async generator of the class, as in ``Session.run``.
+            method: The async generator, taken from its class.
         """
         if type(method) is not RemoteMethod or not method.is_stream:
             _raise_for_wrong_method(method)
@@ -119,6 +119,8 @@ class Stream(BatchedIterator[R]):
     iterators of a ``Client``. A stream is not resumed: after ``OutcomeUnknown``, open a new one.
 
     Example::
+
+        from collections.abc import AsyncIterator
 
         class Countdown:
             @tercet.remote
