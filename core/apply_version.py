@@ -33,11 +33,13 @@ REMOVAL_REASONS: Final = 11
 #: The numbers of events skip those that a restore, an import or a deletion has undone (``EVENT_FLOORS``).
 #: A snapshot also records its time, which a restore compares with its clock.
 RAISED_EVENTS: Final = 12
+#: A class may have presence tables. Members also relay calls between processes.
+PRESENCE_TABLES: Final = 13
 #: The versions that this build can apply. Only those on which code branches have a name.
 #: The others only keep older builds out of a cluster, because those lack a feature that this build has at
 #: every version: batched commands with ``idempotency_key`` or ``held`` (5), job tables (6), the check of
-#: stored enums (7), the rows of job controls (8), the sum of a backend's checksums (9), the leader's
-#: notice to a follower that lags (10), and the relay of calls between processes (13).
+#: stored enums (7), the rows of job controls (8), the sum of a backend's checksums (9), and the leader's
+#: notice to a follower that lags (10).
 SUPPORTED: Final = range(INITIAL, 13 + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.

@@ -49,5 +49,6 @@ Terms:
 - A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
 - A *rewrite* applies the migrations to all stored values in the background (``deployment.rewrite``).
 - A *hidden* field or attribute is stored, but the active class lacks it, as after a rollback.
+- A *presence table* is a field with ``tercet.presence``. The leader writes a class's served keys into it.
 - A *fingerprint* is a checksum by which a restarted member recognizes a call (``calls.crash_guard``).
 """

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from tercet.core.apply_version import RAISED_EVENTS
+from tercet.core.apply_version import PRESENCE_TABLES, RAISED_EVENTS
 from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -89,6 +89,8 @@ class Lifecycle:
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
         #: Every member supports gaps between events (``RAISED_EVENTS``). The leader sets this too.
         self.allows_event_gaps = False
+        #: Likewise for ``PRESENCE_TABLES``.
+        self.allows_presence = False
         #: An operation still has rows to move or delete, so the leader must call ``advance_operation``.
         self.has_work = self._next_name_to_advance() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
@@ -176,6 +178,11 @@ class Lifecycle:
     def _start_import(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Check the schema and the size of an export, and reserve the name for its rows."""
         imported = _decode_schema(request.schema)
+        if imported.presence and not self.allows_presence:
+            raise _failed_precondition(
+                f"the file has a presence table, which needs apply version {PRESENCE_TABLES}: upgrade all "
+                "members, and run the import again"
+            )
         # ``exported`` summarizes the file's rows, so the deployed classes can be checked before they arrive.
         summary = imported.exported or Contents()
         self._check_destination(request, imported, summary)
@@ -256,9 +263,10 @@ class Lifecycle:
 
     def _has_data(self, name: str) -> bool:
         """Return whether a state machine has changed since its creation, so overwriting it loses data."""
+        if name.encode() not in self._rows[SCHEMAS]:
+            return False
         row_count = sum(len(self._rows[group]) for group in self._data_groups(name))
-        is_active = name.encode() in self._rows[SCHEMAS]
-        if not is_active or row_count == 0:
+        if row_count == 0:
             return False
         # When a class creates a state machine, the leader stores a digest of its initial rows.
         initial_digest: bytes | None = self._rows[INITIAL].get(name.encode())
@@ -287,11 +295,14 @@ class Lifecycle:
         """
         # ``NOT_EXPORTED`` names internal groups, such as indexes. Subscriptions prove no use either: a
         # consumer that is deployed with a renamed class subscribes before any command has run. Nor does the
-        # header of a job table, in which the leader plans the periodic jobs immediately.
+        # header of a job table, in which the leader plans the periodic jobs immediately, or a presence table.
+        schema = msgspec.msgpack.decode(self._rows[SCHEMAS][name.encode()], type=Schema)
+        presence_groups = {f"{name}.{row}" for row in schema.presence_rows()}
         return [
             group
             for group in self._nonempty_groups(name)
             if not group.endswith((SUBSCRIPTIONS, part_name("", "header"), *NOT_EXPORTED))
+            and group not in presence_groups
         ]
 
     def _import_rows(

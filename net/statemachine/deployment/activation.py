@@ -163,7 +163,7 @@ class Activation(Transaction):
         # lists. The user's ``upgrade`` must replace it with a value of the new type, or the activation fails.
         for name in plan.unreadable:
             is_still_declared = name in self.scope.definition.schema.fields
-            if is_still_declared:
+            if is_still_declared and name not in self.scope.definition.presence:  # that starts empty
                 fields[name] = self.former_value(name)
 
     def _add_initial_values(self, fields: dict[str, Any], plan: Plan) -> None:
@@ -175,7 +175,7 @@ class Activation(Transaction):
         """
         for name in self.scope.definition.schema.fields:
             is_new_and_unused = name not in plan.old_fields and name not in fields
-            if is_new_and_unused:
+            if is_new_and_unused and name not in self.scope.definition.presence:
                 self._check_not_renamed(name, plan)
                 fields[name] = self.load(name)
 
@@ -294,12 +294,12 @@ def _is_same_rewrite(old: Stored | None, new: Stored | None) -> bool:
 
 
 def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
-    """Return the writes that delete the old rows of the unreadable and the moved fields.
+    """Return the writes that delete the old rows of the unreadable, the moved and the dropped fields.
 
     A moved field, which changes between a dict and a table, loses no data: the same activation writes its
     items again in the new form.
     """
-    writes: list[Write] = []
+    writes: list[Write] = [(f"{machine}.{row}", None, None) for row in plan.dropped_rows]
     for field in (*plan.unreadable, *plan.moved):
         row = plan.old_fields[field].row
         # The field is stored in one of two forms, and deleting the other has no effect. The value None

@@ -1,8 +1,8 @@
 """The leader's evaluation: run calls, timers and upgrades, and collect their writes for one log entry.
 
-``evaluator`` orders the work of a ``batch``. ``call_runner``, ``timer_runner``, ``rewrite_runner`` and
-``job_runner`` each do one kind of it, and add their writes to ``entry``, which checks them against the
-``quota``. This module has the limits that they share.
+``evaluator`` orders the work of a ``batch``. ``call_runner``, ``timer_runner``, ``rewrite_runner``,
+``job_runner`` and ``presence_runner`` each do one kind of it, and add their writes to ``entry``, which checks
+them against the ``quota``. This module has the limits that they share.
 
 An evaluation is a job for ``World.user_code``: its generators yield each ``Transaction`` and receive its
 outcome. The job may run in another thread while the member goes on, so it touches only the evaluator and its

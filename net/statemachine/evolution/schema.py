@@ -86,6 +86,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
     periodic: dict[str, tuple[str, ...]] = {}  # the keys of the periodic jobs, by job table
     #: By command, oldest first: its other types in earlier classes, whose results may still be stored.
     past_descriptions: dict[str, tuple[Description, ...]] = {}
+    presence: dict[str, str] = {}  # the name of the class that each presence table follows
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Schema):
@@ -109,6 +110,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
             self.commands,
             self.results,
             self.periodic,
+            self.presence,
         )
 
     def __ne__(self, other: object) -> bool:
@@ -153,7 +155,11 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False, dict=True):
         for name, shape in self.fields.items():
             if name not in self.stored or self.stored[name].shape.kind != shape.kind:
                 return False
-        return True
+        return all(name in self.fields and self.fields[name].kind == TABLE for name in self.presence)
+
+    def presence_rows(self) -> list[str]:
+        """Return the ``Stored.row`` of each presence table. Only an active schema has them."""
+        return [self.stored[name].row for name in self.presence]
 
     def _deepest_nesting(self) -> int:
         """Return the number of levels of the deepest shape. This does not recurse, so it suits any input."""
@@ -241,18 +247,27 @@ class Plan:
         self.unreadable: dict[str, str] = {}
         #: The dicts that become tables and the reverse, with the migrations that each stored row needs.
         self.moved: dict[str, tuple[Migration, ...]] = {}
+        #: The ``Stored.row`` of each presence table that the class lacks, or declares as an ordinary field.
+        #: Its items are deleted, because they would soon be wrong. ``old_fields`` omits it.
+        self.dropped_rows: list[str] = []
 
         if active is not None:
             self._plan_stored_fields(incoming, active)
         for name, shape in incoming.fields.items():
             if name not in self.new_fields:
                 # The field is new, or unreadable. Either way it starts without stored values.
-                self.new_fields[name] = Stored(self._unused_row_name(name), shape)
+                self.new_fields[name] = Stored(self._unused_row_name(name, incoming), shape)
 
     def _plan_stored_fields(self, incoming: Schema, active: Schema) -> None:
         """Add each stored field to ``new_fields`` if the class can keep it, or else to ``unreadable``."""
+        presence_rows = active.presence_rows()
+        for name, stored in list(self.old_fields.items()):
+            if stored.row in presence_rows and name not in incoming.presence:
+                self.dropped_rows.append(self.old_fields.pop(name).row)
         for name, stored in self.old_fields.items():
             try:
+                if name in incoming.presence and stored.row not in presence_rows:
+                    raise Mismatch(f"{name} has stored data, which a presence table would replace")
                 if name in incoming.fields:
                     # A type that has a conversion may change in any way. So ignore the conversions up to the
                     # active version: they were written for earlier changes, and must not excuse a new one.
@@ -270,12 +285,16 @@ class Plan:
         It may in a rollback, which keeps the version. But a class that removes one field and adds another at
         the same time has probably renamed the field, and would start without its data.
         """
-        added_fields = [field for field in incoming.fields if field not in self.old_fields]
+        added_fields = [
+            field
+            for field in incoming.fields
+            if field not in self.old_fields and field not in incoming.presence
+        ]
         is_removed_now = name in active.fields  # otherwise an earlier deployment has removed it
         possible_new_names = added_fields if is_removed_now else []
         Merger(is_same_version=self._is_same_version).check_can_hide(name, possible_new_names)
 
-    def _unused_row_name(self, field: str) -> str:
+    def _unused_row_name(self, field: str, incoming: Schema) -> str:
         """Return the name under which to store a new field: ``field``, or else ``field~2`` and so on.
 
         A renamed field stays stored under its original name. So after a rename of ``a`` to ``b``, a new field
@@ -285,6 +304,10 @@ class Plan:
         # A stored field that is itself called ``field`` is being replaced, and its rows will be deleted. So
         # it does not occupy a name.
         taken_row_names = {stored.row for name, stored in all_fields if name != field}
+        # But ``upgrade`` still sees those rows, and must not find them in a table that starts empty.
+        taken_row_names.update(self.dropped_rows)
+        if field in incoming.presence and field in self.old_fields:
+            taken_row_names.add(self.old_fields[field].row)
         row_name = field
         number = 1
         while row_name in taken_row_names:

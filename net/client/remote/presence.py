@@ -1,0 +1,59 @@
+"""The declaration ``presence``, which joins a class with remote methods to a field of a state machine.
+
+``net.statemachine`` knows only the name of that class. Its ``evaluator.presence_feed`` follows the keys.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...statemachine.declare import FieldOptions, Presence
+from .method import service_of
+
+
+def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str = "") -> Any:
+    """Declare a read-only ``Table[str, int]`` with the fencing token of each served key of a class.
+
+    The token is ``held.revision`` of the newest ``Client.serve`` of that key. The leader writes the table, so
+    it trails the keys: usually by one log entry, and by one more for each 256 keys that change together. A
+    command that needs the present owner takes ``held``. The keys of a dead process go when its lease expires.
+
+    Whoever may read the table through the state machine sees these keys, without any permission on
+    ``tercet/serve/``.
+
+    Args:
+        kind: The class whose instances are served, or the name of the class that declares its remote methods.
+            Nothing can check a name, and a wrong one leaves the table empty.
+        on_change: The name of a command that takes a key. It runs like a timer after that key has come, gone,
+            or got another token. One run may cover several changes, so the command must read the table.
+            None: no command runs.
+        formerly: The previous name of the field, as in ``tercet.field``.
+
+    Example::
+
+        class Session:
+            @tercet.remote
+            async def ping(self) -> None: ...
+
+        class Fleet(tercet.StateMachine):
+            online: tercet.Table[str, int] = tercet.presence(Session, on_change="refresh")
+            last_seen: tercet.Table[str, float]
+
+            @tercet.command
+            def refresh(self, agent: str) -> None:
+                self.last_seen[agent] = self.now()
+
+        fleet = Fleet()
+        fleet.set_presence(fleet.online, "a1", 7)  # in a cluster: db.serve(Session(), "a1")
+        assert "a1" in fleet.last_seen
+
+    Raises:
+        TypeError: ``kind`` has no remote method, or is no name of a class. The class statement raises it too,
+            if the field has another type, or if ``on_change`` names no command that takes one ``str``.
+    """
+    if isinstance(kind, str) and not kind.isidentifier():
+        raise TypeError(f"presence needs a class or its plain name, as in 'Session', got {kind!r:.100}")
+    if on_change is not None and not isinstance(on_change, str):
+        raise TypeError(f"on_change must be the name of a command, as in 'refresh', got {on_change!r:.100}")
+    service = kind if isinstance(kind, str) else service_of(kind)
+    return FieldOptions(formerly, default=..., presence=Presence(service, on_change))
