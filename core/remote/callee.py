@@ -229,12 +229,14 @@ class Callee(Circuit):
         task.items.clear()
         task.items_bytes = 0
 
-    def flush(self) -> None:
+    def flush(self, now: float) -> None:
         """Send the queued items too."""
         if self._streams_with_items:
             for task in list(self._streams_with_items):
                 self._send_items(task)
-        super().flush()
+        super().flush(now)
+        if self._waiting:  # they may have waited for the backlog to shrink
+            self._shared.ready[self] = None
 
     def end(self, task: Task, outcome: Outcome, value: bytes = b"") -> None:
         """Send the outcome of a task, after its items."""

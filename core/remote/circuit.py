@@ -127,8 +127,12 @@ class Circuit:
             self._shared.dirty.append(self)
 
     def _send_backlog(self) -> None:
-        """Send as much of the backlog as the window allows."""
-        while self._backlog and self._in_flight < self._window:
+        """Send as much of the backlog as the window allows, but leave any further packet to ``flush``.
+
+        The driver writes each packet before the next one exists. The copies of a large value then reuse
+        the same memory, which costs half as much as touching new pages.
+        """
+        while self._backlog and self._in_flight < self._window and self._batch_bytes < _BATCH_BYTES:
             frame = self._backlog[0]
             start = self._sent_of_first
             size = min(max(self._window - self._in_flight, _PART_BYTES_MIN), _PART_BYTES_MAX)
@@ -143,11 +147,17 @@ class Circuit:
                 frame.value = frame.value[start:]
                 self._send_now(frame, len(frame.value) + FRAME_BYTES)
 
-    def flush(self) -> None:
-        """Turn the collected frames into a packet."""
+    def flush(self, now: float) -> None:
+        """Turn the collected frames into a packet. If more can follow, the circuit is dirty again."""
+        self._is_dirty = False
         if not self.is_closed:
             self._send_batch()
-        self._is_dirty = False
+            if self._backlog:
+                self._send_waiting(now)
+
+    def _send_waiting(self, now: float) -> None:
+        """Continue with what has waited for room."""
+        self._send_backlog()
 
     def _send_batch(self) -> None:
         assert self.link is not None

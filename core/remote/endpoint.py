@@ -227,19 +227,22 @@ class Endpoint:
             )
 
     def flush(self, now: float) -> list[tuple[Link, bytes]]:
-        """Return the bytes to write on each link. This also delivers the packets to the endpoint itself."""
+        """Return the next bytes to write on each link, and deliver the packets to the endpoint itself.
+
+        A driver repeats this while ``dirty`` or ``unsent`` is not empty.
+        """
         shared = self.shared
+        dirty = shared.dirty
+        shared.dirty = []
+        for circuit in dirty:
+            circuit.flush(now)
         writes = []
-        while shared.dirty or shared.unsent:
-            for circuit in shared.dirty:
-                circuit.flush()
-            shared.dirty.clear()
-            while shared.unsent:
-                link = shared.unsent.pop()
-                if link is self._loopback:
-                    self.receive(link, link.take(), now)
-                else:
-                    writes.append((link, link.take()))
+        while shared.unsent:
+            link = shared.unsent.pop()
+            if link is self._loopback:
+                self.receive(link, link.take(), now)
+            else:
+                writes.append((link, link.take()))
         return writes
 
     def tick(self, now: float) -> list[Link]:
