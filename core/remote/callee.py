@@ -158,7 +158,7 @@ class Callee(Circuit):
         self._signatures_bytes += len(signature) + ITEM_BYTES
         if self._signatures_bytes > _SIGNATURES_BYTES_MAX:
             raise ProtocolError(f"the types of its methods have more than {_SIGNATURES_BYTES_MAX:,} bytes")
-        self._signatures.append(signature)
+        self._signatures.append(bytes(signature))
 
     def _on_start(self, start: Start) -> None:
         is_known = 0 <= start.signature < len(self._signatures)

@@ -95,7 +95,7 @@ class Circuit:
         self._acknowledged_in_tick = 0
         self._backlog: deque[ValueFrame] = deque()
         self._sent_of_first = 0  # the bytes of the first value in the backlog that were sent as parts
-        self._parts: list[bytes] = []  # received
+        self._parts = bytearray()  # those of the next value
         self._parts_bytes = 0
 
     # Sending.
@@ -203,11 +203,12 @@ class Circuit:
         self._parts_bytes += len(part.value) + FRAME_BYTES
         if self._parts_bytes > 2 * _JOINED_BYTES_MAX:
             raise ProtocolError(f"a value has more than {_JOINED_BYTES_MAX:,} bytes")
-        self._parts.append(part.value)
+        self._parts += part.value
 
     def _joined(self, rest: bytes) -> bytes:
-        """Return the value that consists of the received parts and ``rest``."""
-        value = b"".join((*self._parts, rest))
-        self._parts.clear()
+        """Return the value that consists of the received parts and ``rest``, without another copy."""
+        value: Any = self._parts  # its readers need only a buffer
+        value += rest
+        self._parts = bytearray()
         self._parts_bytes = 0
         return value
