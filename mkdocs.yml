@@ -83,6 +83,7 @@ nav:
       - Job rules: job-rules.md
       - Spread work: spread.md
       - Mirrors: mirrors.md
+      - Calls between processes: calls.md
       - Embed a member: embed.md
       - Client: client.md
       - Examples:

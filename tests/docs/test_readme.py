@@ -19,9 +19,12 @@ from pathlib import Path
 from typing import TextIO
 
 import pytest
+import trio
 
+import tercet
 from tercet.reports.lessons.lesson import course
 
+from tests.support.docs.recipes import load
 from tests.support.docs.tables import table_row
 from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT
 from tests.support.paths import ROOT
@@ -94,6 +97,7 @@ def project(tmp_path: Path) -> Path:
         name = block.splitlines()[0].removeprefix("# ")
         (tmp_path / name).write_text(block)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "calls.py",
         "seats.py",
         "test_linearizable.py",
         "test_seats.py",
@@ -190,6 +194,21 @@ def test_service_fills_its_seats_and_roles_and_keeps_the_seats_after_a_restart(p
 @pytest.mark.costly
 def test_simulated_test_of_the_service_passes(project: Path) -> None:
     assert " 1 passed in " in _run(TEST_SERVICE, project).stdout
+
+
+@pytest.mark.costly
+def test_timeout_of_the_call_cancels_the_remote_method(project: Path) -> None:
+    example = load((project / "calls.py").read_text())
+
+    async def check(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as server, tercet.connect() as caller, trio.open_nursery() as nursery:
+            nursery.start_soon(example.share, server)
+            with pytest.raises(trio.TooSlowError):
+                await example.submit(caller)
+            assert re.search(r'remote_task_ends_total.*outcome="cancelled".* 1', await server.metrics())
+            nursery.cancel_scope.cancel()
+
+    tercet.SimulatedWorld(1, members=1).run(check)
 
 
 #: Makes the package impossible to find or import.

@@ -24,6 +24,7 @@ QUERIES = {
     "job-rules": ["rate limit jobs", "pause a job table"],
     "spread": ["db.spread", "run a singleton task"],
     "mirrors": ["db.mirror", "local copy of a table"],
+    "calls": ["db.serve", "tercet.remote", "call another process"],
     "state-machines": ["define a state machine", "idempotency key"],
     "events": ["db.subscribe", "set a timer"],
     "class-changes": ["rename a field", "change the type of a field"],
