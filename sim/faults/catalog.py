@@ -35,6 +35,7 @@ __all__ = [
     "Schedule",
     "Trait",
     "describe_schedule",
+    "excluded_names",
     "failpoint_of",
     "generate_fault",
     "generate_schedule",
@@ -138,6 +139,12 @@ def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> t
     excluded += [name for name, kind in KINDS.items() if kind.symptom in excluded]
     # "crash-at-point:NAME" is excluded together with "crash-at-point".
     return tuple(name for name in selected if name not in excluded and name.partition(":")[0] not in excluded)
+
+
+def excluded_names(text: str) -> frozenset[str]:
+    """Return the kinds and families that have a minus sign in a valid text for ``parse_kinds``."""
+    parts = (word.strip() for word in text.split(","))
+    return frozenset(part.removeprefix("-") for part in parts if part.startswith("-"))
 
 
 def _all_kinds(environment: Environment) -> list[str]:

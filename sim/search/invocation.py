@@ -11,7 +11,7 @@ import hypothesis
 
 from tercet.core.suggest import unknown_name_message
 
-from ..faults.catalog import Environment, parse_kinds
+from ..faults.catalog import Environment, excluded_names, parse_kinds
 from .budget import Shard
 from .failure_files import FailureFiles
 from .last_failure import LastFailure
@@ -62,6 +62,7 @@ class DecoratedTest:
             shard,
             self.world_config.longest_fault_seconds,
             hands_over=_allows_hand_overs(self.faults),
+            excluded=excluded_names(self.faults),
         )
 
     def program_hosts(self, result: SimulationResult) -> list[str]:

@@ -21,3 +21,5 @@ class SearchSpace(NamedTuple):
     longest_fault_seconds: float | None = None  # None lets the search choose
     #: Whether to aim SIGTERM at the tasks of ``spread``, even if ``kinds`` lacks "terminate".
     hands_over: bool = False
+    #: The names that the test excludes. Storms need them, because ``kinds`` only implies theirs.
+    excluded: frozenset[str] = frozenset()

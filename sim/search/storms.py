@@ -14,6 +14,7 @@ from ..faults.storm_plan import ACTIONS, Rule, StormPlan
 from .link_cuts import own_servers
 from .plan import TestPlan
 from .runs import SimulationResult
+from .space import SearchSpace
 
 #: The name of their source.
 STORMS: Final = "storms"
@@ -47,6 +48,17 @@ _TIMEOUTS_PER_RUN: Final = 8  # assumed if the run shows no timeout
 _SEEDS: Final = 2**32
 
 
+def storm_kinds(space: SearchSpace) -> set[str]:
+    """Return the kinds of fault that a test's storms may have. There are none if it excludes "storm"."""
+    if "storm" in space.excluded:
+        return set()
+    kinds = set(space.kinds)
+    # "all" lacks this kind, because a cut can only move in a storm. A test that allows other cuts allows it.
+    if kinds & {"cut-link", "one-way"} and "moving-cut" not in space.excluded:
+        kinds.add("moving-cut")
+    return kinds
+
+
 def plan_storms(
     baseline: SimulationResult, kinds: Collection[str], long_ms: int, rng: Random
 ) -> Iterator[TestPlan]:
@@ -54,7 +66,7 @@ def plan_storms(
 
     Args:
         baseline: A run without faults.
-        kinds: The allowed kinds of fault.
+        kinds: The result of ``storm_kinds``.
         long_ms: No fault lasts longer.
     """
     servers = tuple(sorted(own_servers(baseline)))
@@ -152,8 +164,6 @@ class _Planner:
 def _useful_actions(baseline: SimulationResult, servers: Collection[str], kinds: Collection[str]) -> set[str]:
     """Return the actions that the test allows, and that can affect its servers."""
     allowed = set(kinds)
-    if allowed & {"cut-link", "one-way"}:
-        allowed.add("moving-cut")
     sends = [io for io in baseline.activity if io.host in servers and io.peer in servers]
     if not sends:
         allowed -= {"moving-cut", "delay-message", "drop-message"}

@@ -35,7 +35,7 @@ from .runs import SimulationResult
 from .sources import Lookahead, PlanQueue, Source, Step
 from .space import SearchSpace
 from .stages import Stage, stages_for
-from .storms import STORMS, plan_storms
+from .storms import STORMS, plan_storms, storm_kinds
 from .summary import Summary
 from .takeovers import Returns
 
@@ -113,7 +113,7 @@ class Table(ABC):
         self.points = PointSearch(baseline, self.lengths, space.shard, summary.points)
         rng = stream_for("protocol")
         self.protocol = ProtocolSearch(baseline, space.kinds, self.lengths.long, rng, summary.protocol)
-        self._storms = plan_storms(baseline, space.kinds, self.lengths.long, stream_for(STORMS))
+        self._storms = plan_storms(baseline, storm_kinds(space), self.lengths.long, stream_for(STORMS))
 
     @abstractmethod
     def steps(self) -> Iterator[Step]:

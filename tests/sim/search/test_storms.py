@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import tercet
-from tercet.sim.faults.storm_plan import ACTIONS, StormPlan
+from tercet.sim.faults.storm_plan import ACTIONS, CUT_ACTIONS, MESSAGE_ACTIONS, StormPlan
 from tercet.sim.recording.timeline import FaultEvent
+from tercet.sim.search.budget import Shard
 from tercet.sim.search.plan import TestPlan, read_plan, sorted_by_time
 from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
@@ -32,7 +33,7 @@ from tests.support.sim.search.invocations import invoke
 from tests.support.sim.search.udp_protocols import rising_counter
 
 CONFIG = WorldConfig(members=0, clients=0, limit=60)
-KINDS = ("cut-link", *sorted(set(ACTIONS.values()) - {"moving-cut"}))
+KINDS = tuple(ACTIONS.values())
 HEAD = "1,stable,storm:a/b/c:timeout=300:unit=300:end=9000:longest=2000:faults=80"
 AT_LEADERS = "cut-off=100+10~change.role=leader"
 
@@ -73,10 +74,56 @@ def test_timeout_is_the_first_election_but_at_most_half_the_longest_fault() -> N
     assert storms(long_ms=400)[0].timeout_ms == 200
 
 
-def test_storms_use_only_allowed_kinds() -> None:
-    assert actions_of(storms(("kill",))) == {"restart", "stop"}
-    assert actions_of(storms(("one-way",))) == {"cut-off", "cut-one"}
-    assert not storms(("clock-skew", "isolate"))
+def actions_with(faults: str) -> set[str]:
+    """Return the actions in the storms of a test with this argument of ``simulate``."""
+
+    @tercet.simulate(faults=faults)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await election(world)
+
+    space = test.tercet_simulation.test.search_space(baseline(), Shard())  # type: ignore[attr-defined]
+    step = SeedsTable(space, Summary(), range(1)).alternating
+    if step is None:
+        return set()
+    actions: set[str] = set()
+    for _ in range(200):
+        proposal = next(step.allowed())
+        step.source.take(proposal)
+        assert proposal.plan.storm is not None
+        actions |= actions_of([proposal.plan.storm])
+    return actions
+
+
+@pytest.mark.parametrize(
+    ("faults", "actions"),
+    [
+        ("all", set(ACTIONS)),
+        ("kill", {"restart", "stop"}),
+        ("one-way", set(CUT_ACTIONS)),
+        ("moving-cut", set(CUT_ACTIONS)),
+        ("clock-skew,isolate", set()),
+    ],
+)
+def test_storms_use_only_allowed_kinds(faults: str, actions: set[str]) -> None:
+    assert actions_with(faults) == actions
+
+
+@pytest.mark.parametrize("kind", sorted(set(ACTIONS.values())))
+def test_each_kind_in_a_storm_can_be_excluded(kind: str) -> None:
+    assert actions_with(f"all, -{kind}") == {action for action in ACTIONS if ACTIONS[action] != kind}
+
+
+@pytest.mark.parametrize(
+    ("family", "excluded"),
+    [
+        ("storm", set(ACTIONS)),
+        ("partition", set(CUT_ACTIONS)),
+        ("crash", {"restart", "reboot", "stop"}),
+        ("message", set(MESSAGE_ACTIONS)),
+    ],
+)
+def test_families_can_be_excluded_from_storms(family: str, excluded: set[str]) -> None:
+    assert actions_with(f"all,-{family}") == set(ACTIONS) - excluded
 
 
 def test_bytes_of_tls_decide_no_cue() -> None:
@@ -117,7 +164,7 @@ def test_storms_omit_actions_that_could_have_no_effect() -> None:
     quorum = run_test(rising_counter, CONFIG, TestPlan())
     [plan] = islice(plan_storms(quorum, KINDS, 2000, Random(0)), 1)
     assert plan.storm is not None and plan.storm.timeout_ms == int(quorum.active_seconds * 1000) // 8
-    assert not next(plan_storms(quorum, ("cut-link", "drop-message"), 2000, Random(0)), None)
+    assert not next(plan_storms(quorum, ("moving-cut", "drop-message"), 2000, Random(0)), None)
 
 
 def test_plan_has_at_most_one_storm() -> None:
