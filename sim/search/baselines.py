@@ -18,7 +18,7 @@ from .budget import Shard
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint, fault_points
 from .point_coverage import PointCoverage
-from .request_faults import RequestFaults, group_equal_requests
+from .request_faults import SILENT_DEATH, RequestFaults, group_equal_requests
 from .runs import SimulationResult
 
 #: The pool takes no further run once it knows this many requests, and no further order after as many orders.
@@ -31,7 +31,9 @@ _FAULTS_BEFORE_ORDER_MAX: Final = 1  # almost every run with more faults has a n
 class BaselinePool:
     """Plans the attempts with these ``kinds`` of fault at each baseline, and reports them to ``coverage``.
 
-    See ``RequestFaults`` for ``power_cut``.
+    Args:
+        power_cut: See ``RequestFaults``.
+        sets_deaths_aside: Whether the silent deaths go to ``silent_deaths`` instead of ``at_requests``.
     """
 
     def __init__(
@@ -40,7 +42,10 @@ class BaselinePool:
         lengths: FaultLengths,
         coverage: PointCoverage,
         power_cut: str | None = None,
+        *,
+        sets_deaths_aside: bool = False,
     ) -> None:
+        self._sets_deaths_aside = sets_deaths_aside
         self._power_cut = power_cut
         self._kinds = kinds
         self._lengths = lengths
@@ -48,6 +53,7 @@ class BaselinePool:
         #: The attempts that are left, each queue with the most promising one first.
         self.at_requests: list[Attempt] = []
         self.at_orders: list[Attempt] = []
+        self.silent_deaths: list[Attempt] = []
         #: For each known order, the fewest faults that have preceded it.
         self.orders: dict[Hashable, int] = {}
         #: For each known request, its *causes*: the kinds of the faults before it in each of its baselines.
@@ -76,9 +82,12 @@ class BaselinePool:
         for key, group in self._record_requests(list(active.values()), faults):
             self._coverage.add_requests(group, run.hosts)
             attempts += faults.plan_at_request(group, earlier_baselines=len(self._causes[key]) - 1)
-        attempts.sort(
-            key=lambda attempt: attempt.priority
-        )  # so that the shards get equal shares of each rank
+        # The shards get equal shares of each rank.
+        attempts.sort(key=lambda attempt: attempt.priority)
+        if self._sets_deaths_aside:
+            deaths = [attempt for attempt in attempts if attempt.name == SILENT_DEATH]
+            self._enqueue(self.silent_deaths, shard.share_of(deaths))
+            attempts = [attempt for attempt in attempts if attempt.name != SILENT_DEATH]
         self._enqueue(self.at_requests, shard.share_of(attempts))
         after_healing = [point for request, point in points.items() if request.key not in self._causes]
         self._coverage.add_requests_after_healing(after_healing)

@@ -76,6 +76,9 @@ _LATE_RANDOM_SHARE: Final = 0.2  # the attempts at what the random runs have rev
 _REQUIRED_CALLS_PER_SEED: Final = 0.3  # failing calls at different lines, in a search with fixed seeds
 #: A search with at least this many fixed seeds tries each kind of fault at a request.
 _SEEDS_FOR_EACH_KIND: Final = 10
+#: A short search adds one silent death for this many of its runs. By rank, the deaths of a few hosts would
+#: take the runs of the lost replies and the kills.
+_RUNS_PER_ADDED_DEATH: Final = 10
 
 
 class Table(ABC):
@@ -85,6 +88,8 @@ class Table(ABC):
         summary: Receives the attempts that are planned, and those that were made.
         stream_for: Returns the random stream for a purpose. These choose the runs at the test's own servers.
         aims_at_requests: With False, the summary only lists the requests.
+        added_deaths: The most silent deaths to make in addition to the budget. With None, they compete for it
+            with the other faults at requests.
     """
 
     def __init__(
@@ -95,11 +100,13 @@ class Table(ABC):
         stream_for: Callable[[str], Random],
         *,
         aims_at_requests: bool = True,
+        added_deaths: int | None = None,
     ) -> None:
         baseline = space.baseline
         self.space = space
         self.summary = summary
         self.budget = budget
+        self._added_deaths = added_deaths
         #: If it is not None, one run of this step follows each run of the other steps.
         self.alternating: Step | None = None
         self.stages = stages_for(baseline, space.kinds, space.file_system)
@@ -128,7 +135,15 @@ class Table(ABC):
         if self.space.hands_over:
             kinds += ("terminate",)
         power_cut = next(iter(kinds_aimed_as("power-cut", self.space.kinds)), None)
-        return BaselinePool(kinds, self.lengths, self.summary.points, power_cut)
+        is_aside = self._added_deaths is not None
+        return BaselinePool(kinds, self.lengths, self.summary.points, power_cut, sets_deaths_aside=is_aside)
+
+    def _added_death_steps(self, stage: _StageSteps) -> Iterator[Step]:
+        """Make the silent deaths of a short search. They leave all its other runs as they are."""
+        if self._added_deaths and stage.stage.tries_single_faults:
+            deaths = Lookahead(self.pool.silent_deaths[: self._added_deaths])
+            source = AttemptQueue(REQUESTS, stage.attempts, deaths)
+            yield Step(source, Uncharged(self.budget), adds_baselines=False)
 
     def _alternate_with_storms(self, limit: Limit) -> None:
         first = next(self._storms, None)
@@ -175,7 +190,10 @@ class DefaultTable(Table):
         is_random = options.seed is None and not options.settings.derandomize
         stream_for = partial(stream, space.shard.number, node=token_hex() if is_random else str(options.seed))
         max_examples = options.settings.max_examples
-        super().__init__(space, summary, _choose_budget(space, max_examples, seconds), stream_for)
+        budget = _choose_budget(space, max_examples, seconds)
+        is_short = seconds is None and max_examples < _DEFAULT_MAX_EXAMPLES
+        added_deaths = int(budget.runs_max) // _RUNS_PER_ADDED_DEATH if is_short else None
+        super().__init__(space, summary, budget, stream_for, added_deaths=added_deaths)
         self._alternate_with_storms(Uncharged(self.budget) if seconds is None else Until(self.budget, 1))
         self._options = options
         self._has_time_limit = seconds is not None
@@ -215,6 +233,7 @@ class DefaultTable(Table):
             else:
                 yield Step(at_first_run, for_requests, _FIRST_RUN_SHARE, required)
             yield from stage.further_requests(for_requests, required)
+        yield from self._added_death_steps(stage)
         yield from stage.further_file_faults(for_requests, required, required_calls=required)
         if self._for_requests is not None:
             if baseline.sent.requests:
@@ -237,7 +256,9 @@ class SeedsTable(Table):
         self._seeds = space.shard.share_of(list(seeds))
         self._seeds_left = len(self._seeds)
         stream_for = partial(stream, space.shard.number, node=repr(list(seeds)))
-        super().__init__(space, summary, SearchBudget(runs=max(len(self._seeds), 1)), stream_for)
+        budget = SearchBudget(runs=max(len(self._seeds), 1))
+        added_deaths = 2 * len(self._seeds) // _RUNS_PER_ADDED_DEATH  # each seed stands for two runs
+        super().__init__(space, summary, budget, stream_for, added_deaths=added_deaths)
         if seeds:
             self._alternate_with_storms(Uncharged(self.budget))
         #: None until the stage that aims at requests has begun. Later stages may spend its rest.
@@ -264,6 +285,7 @@ class SeedsTable(Table):
                 # By rank alone, the kills and lost replies at a few writes would use up the allowance.
                 yield Step(self.requests.one_of_each_kind(stage.attempts), for_requests, required=inf)
             yield from stage.further_requests(for_requests, required=0)
+        yield from self._added_death_steps(stage)
         required_calls = int(self.budget.runs_max * _REQUIRED_CALLS_PER_SEED)
         yield from stage.further_file_faults(for_requests, required=0, required_calls=required_calls)
         yield Step(seeds, Uncharged(self.budget))

@@ -12,14 +12,19 @@ from typing import Any
 
 import pytest
 import trio
+from hypothesis import settings
+from msgspec.structs import replace
 
 import tercet
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.search.plan import TestPlan
-from tercet.sim.search.runs import WorldConfig, run_test
+from tercet.sim.search.random_plans import HypothesisOptions
+from tercet.sim.search.request_faults import RequestFaults
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
+from tercet.sim.search.search import Search
 from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.summary import Summary
-from tercet.sim.search.tables import QuickTable
+from tercet.sim.search.tables import DefaultTable, QuickTable, SeedsTable
 
 from tests.support.sim.search.invocations import invoke
 
@@ -117,3 +122,39 @@ def test_no_death_after_a_request_to_a_host_that_only_runs_a_member() -> None:
             await trio.sleep(1)
 
     assert planned_deaths(write, members=1) == []
+
+
+@pytest.mark.parametrize(
+    ("seeds", "examples", "death_count"), [(2, None, 0), (5, None, 1), (10, None, 2), (None, 10, 1)]
+)
+def test_short_search_makes_its_deaths_in_addition_to_its_other_runs(
+    seeds: int | None, examples: int | None, death_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("server", serve, [])
+        for host in "abc":
+            await world.host(host).run(call)
+
+    baseline = run_test(test, WorldConfig(members=0, clients=0, limit=60), TestPlan())
+    space = SearchSpace(baseline, ("kill", "power-cut", "drop-message", "pause"))
+
+    def plans_of_search() -> list[TestPlan]:
+        plans = []
+
+        def pretend(plan: TestPlan) -> SimulationResult:
+            plans.append(plan)
+            return replace(baseline, plan=plan)
+
+        if seeds is None:
+            options = HypothesisOptions(settings(database=None, max_examples=examples), "test", 1)
+            Search(DefaultTable(space, Summary(), options), pretend).find_failure()
+        else:
+            Search(SeedsTable(space, Summary(), range(seeds)), pretend).find_failure()
+        return plans
+
+    plans = plans_of_search()
+    monkeypatch.setattr(RequestFaults, "silent_death", lambda self, point: None)
+    without_deaths = plans_of_search()
+    assert [plan for plan in plans if plan in without_deaths] == without_deaths
+    added = [plan.schedule[0] for plan in plans if plan not in without_deaths]
+    assert [(fault.kind, fault.lag) for fault in added] == [("power-cut", 250)] * death_count
