@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
+from itertools import product
 
 import pytest
+import trio
 
+import tercet
 from tercet.sim.recording.timeline import FaultEvent, StateChange, StateEvent
 from tercet.sim.search.failure_report import events_of
 from tercet.sim.search.plan import read_plan
@@ -52,3 +56,30 @@ def test_story_of_a_storm_shows_every_election() -> None:
     texts = [line_text(line, Labels(events)).text for line in tell_story(events).lines]
     assert sum("'candidate' -> 'leader'" in text for text in texts) == 4
     assert any("term 0 -> 1" in text for text in texts)
+
+
+@pytest.mark.costly
+def test_many_warnings_about_the_failure_displace_no_turning_point_or_fault() -> None:
+    async def serve() -> None:
+        state = {"term": 0}
+        tercet.expose(state)
+        for first, second in product("stuvwxyz", repeat=2):
+            await trio.sleep(0.1)
+            if second == "s":
+                state["term"] += 1
+            logging.getLogger("service").warning(f"step {first}{second} of 918273")
+        await trio.sleep_forever()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.always(lambda states: True)
+        world.host("a", serve)
+        world.host("b")
+        await trio.sleep(7)
+        raise AssertionError("918273 is lost")
+
+    plan = read_plan("0," + ",".join(f"pause@{at}+10:b" for at in range(550, 6000, 700)))
+    events = events_of(run_test(test, WorldConfig(members=0, clients=0, limit=60), plan, records_calls=True))
+    texts = [line_text(line, Labels(events)).text for line in tell_story(events).lines]
+    assert sum("state: term" in text and "->" in text for text in texts) == 8
+    assert sum("fault: pause" in text for text in texts) == 8
+    assert sum("918273" in text for text in texts) > 20
