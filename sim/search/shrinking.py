@@ -37,7 +37,7 @@ from .budget import cpu_seconds
 from .plan import TestPlan, sorted_by_time
 from .runs import EXPECTED_PLANS_MAX, ExpectPlans, Mitigation, RunPlan, SimulationResult
 from .stages import is_power_cut
-from .storm_shrinking import reduce_storm
+from .storm_shrinking import LONG_SCHEDULE_MIN, reduce_storm
 
 #: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
 _ATTEMPTS_PER_FAULT: Final = 5
@@ -50,6 +50,8 @@ _PREEMPTIONS_WITH_EXTRA_RUNS_MAX: Final = 60
 _EXTRA_RUNS_PER_PREEMPTION: Final = 4
 #: A run that polls until the time limit takes seconds, and shrinking makes hundreds of runs.
 _SHRINK_CPU_SECONDS: Final = 60.0
+#: Up to this much further time passes while the schedule of a storm is still long.
+_LONG_STORM_CPU_SECONDS: Final = 120.0
 #: With more preemptions left, ``_variants_with_one_fault_fewer`` would take too many runs.
 _PREEMPTIONS_TO_VARY_MAX: Final = 8
 
@@ -93,7 +95,7 @@ def shrink(
     """
     assert failure.error is not None
     original_error_key = error_key(failure.error)
-    deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
+    time_limit = _TimeLimit(failure)
     failures: list[SimulationResult | None] = []
     passing_plans: set[TestPlan] = set()  # they have run, and have not failed in the same way
 
@@ -106,7 +108,7 @@ def shrink(
     def reproduce(plan: TestPlan) -> SimulationResult | None:
         """Return the run of a plan if it fails in the same way, and record that for the predictions."""
         # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
-        if cpu_seconds() > deadline:
+        if time_limit.has_passed():
             return None
         expect(later_variants())
         result = run_variant(plan)
@@ -116,25 +118,50 @@ def shrink(
 
     def run_variant(plan: TestPlan) -> SimulationResult | None:
         """Return the run of a plan if it fails in the same way. Otherwise note that it has passed."""
-        nonlocal deadline
         try:
             result = run(plan)
         except RunStopped:  # a variant may never end, and the failure that is known must not be lost
-            deadline = -inf  # run no further variant
+            time_limit.expire()
             return None
         if result.error is None or error_key(result.error) != original_error_key:
             passing_plans.add(plan)
             return None
         return result
 
-    smallest = _apply_passes(_Shrinker(reproduce, failure, on_smaller), kinds)
+    def adopt(smaller: SimulationResult) -> None:
+        time_limit.observe(smaller)
+        on_smaller(smaller)
+
+    smallest = _apply_passes(_Shrinker(reproduce, failure, adopt), kinds)
     passes_if = set()
     for mitigation, plan in _mitigated_plans(smallest):
-        if plan not in passing_plans and cpu_seconds() <= deadline:
+        if plan not in passing_plans and not time_limit.has_passed():
             run_variant(plan)
         if plan in passing_plans:
             passes_if.add(mitigation)
     return replace(smallest, passes_if=frozenset(passes_if)) if passes_if else smallest
+
+
+class _TimeLimit:
+    """The CPU time for shrinking one failure."""
+
+    def __init__(self, failure: SimulationResult) -> None:
+        self._is_long_storm = failure.plan.storm is not None and _size(failure)[0] >= LONG_SCHEDULE_MIN
+        further_seconds = _LONG_STORM_CPU_SECONDS if self._is_long_storm else 0
+        self._deadline = cpu_seconds() + _SHRINK_CPU_SECONDS + further_seconds
+
+    def observe(self, smaller: SimulationResult) -> None:
+        """Leave only the usual time once a storm's schedule is no longer long."""
+        if self._is_long_storm and _size(smaller)[0] < LONG_SCHEDULE_MIN:
+            self._is_long_storm = False
+            self._deadline = min(self._deadline, cpu_seconds() + _SHRINK_CPU_SECONDS)
+
+    def expire(self) -> None:
+        """Allow no further run."""
+        self._deadline = -inf
+
+    def has_passed(self) -> bool:
+        return cpu_seconds() > self._deadline
 
 
 def _mitigated_plans(failure: SimulationResult) -> Iterator[tuple[Mitigation, TestPlan]]:

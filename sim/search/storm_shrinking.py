@@ -8,7 +8,7 @@ another failure of the same rules, and reduces that.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import combinations, cycle, islice
+from itertools import combinations, cycle
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
@@ -24,11 +24,13 @@ from .runs import SimulationResult
 Reproduce: TypeAlias = Callable[[TestPlan], SimulationResult | None]
 
 _FEW_FAULTS: Final = 4  # so few need no further storm
+#: A schedule with this many faults is *long*: its report is hard to read, so it is worth further runs.
+LONG_SCHEDULE_MIN: Final = 11
 _FURTHER_STORMS_MAX: Final = 120
-_RUNS_PER_FAILURE_MAX: Final = 80
+_FURTHER_STORMS_IF_LONG_MAX: Final = 500
+_RUNS_PER_FAILURE_MAX: Final = 80  # unless its schedule is still long
 #: A long schedule is given up after this many passing runs in a row. Its faults depend on each other.
 _PASSES_IN_A_ROW_MAX: Final = 18
-_LONG_SCHEDULE_MIN: Final = 11  # faults
 _SEEDS: Final = 2**16
 
 
@@ -40,8 +42,9 @@ def reduce_storm(reproduce: Reproduce, failure: SimulationResult) -> Iterator[Si
         fewest = len(reduced.plan.schedule)
         kinds = {fault.kind for fault in reduced.plan.schedule}
         yield reduced
-    for plan in islice(_similar_storms(failure.plan, kinds), _FURTHER_STORMS_MAX):
-        if fewest <= _FEW_FAULTS:
+    for count, plan in enumerate(_similar_storms(failure.plan, kinds)):
+        count_max = _FURTHER_STORMS_IF_LONG_MAX if fewest >= LONG_SCHEDULE_MIN else _FURTHER_STORMS_MAX
+        if fewest <= _FEW_FAULTS or count >= count_max:
             return
         assert plan.storm is not None
         # A storm that fails early has few faults on which the later ones can depend.
@@ -53,10 +56,13 @@ def reduce_storm(reproduce: Reproduce, failure: SimulationResult) -> Iterator[Si
 
 
 def _similar_storms(plan: TestPlan, kinds: set[str]) -> Iterator[TestPlan]:
-    """Yield storms with other seeds, and with some or all of the rules that make these kinds of fault."""
+    """Yield storms with other seeds, and with the rules that make these kinds of fault, or two of three."""
     assert plan.storm is not None
     rules = [rule for rule in plan.storm.rules if any(ACTIONS[action] in kinds for action in rule.actions)]
-    subsets = [subset for size in range(len(rules), 0, -1) for subset in combinations(rules, size)]
+    if not rules:  # the failure needs no fault of the storm
+        return
+    # A failure that has resisted the removal of its faults rarely needs only one rule.
+    subsets = [tuple(rules), *(combinations(rules, 2) if len(rules) > 2 else ())]
     rng = stream(plan.seed, "similar storms")
     for subset in cycle(subsets):
         yield replace(plan, seed=rng.randrange(_SEEDS), storm=replace(plan.storm, rules=subset))
@@ -94,7 +100,7 @@ class _Reduction:
 
     def attempt(self, faults: Sequence[Fault], _removed: Sequence[Fault] = ()) -> list[Fault] | None:
         """If the test fails with these faults, return those that it may need, the latest first."""
-        if self._is_stuck():
+        if self._has_given_up():
             return None
         result = self._run(faults)
         if result is None:
@@ -106,14 +112,16 @@ class _Reduction:
         self.smallest = result
         return list(reversed(result.plan.schedule))
 
-    def _is_stuck(self) -> bool:
-        if self._passes_in_a_row < _PASSES_IN_A_ROW_MAX:
+    def _has_given_up(self) -> bool:
+        if not self._tried:  # there is no ``smallest`` yet
             return False
-        return len(self.smallest.plan.schedule) >= _LONG_SCHEDULE_MIN
+        if len(self.smallest.plan.schedule) >= LONG_SCHEDULE_MIN:
+            return self._passes_in_a_row >= _PASSES_IN_A_ROW_MAX
+        return len(self._tried) >= _RUNS_PER_FAILURE_MAX
 
     def _run(self, faults: Sequence[Fault]) -> SimulationResult | None:
         plan = replace(self._plan, schedule=sorted_by_time(faults))
-        if plan in self._tried or len(self._tried) >= _RUNS_PER_FAILURE_MAX:
+        if plan in self._tried:
             return None
         self._tried.add(plan)
         result = self._reproduce(plan)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+from msgspec.structs import replace
+
 from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.recording.timeline import FaultEvent, TimelineEvent
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult
+from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.storm_shrinking import reduce_storm
 
 STORM = read_plan("1,stable,storm:a/b:timeout=300:unit=300:end=9000:longest=2000:faults=80:pause=100:drop=30")
@@ -58,3 +62,35 @@ def test_chain_of_faults_is_soon_given_up_for_a_storm_with_the_needed_rule() -> 
 
 def test_storm_that_does_not_fail_as_a_schedule_yields_nothing() -> None:
     assert reduce(lambda plan: None)[0] == []
+
+
+def test_similar_storms_keep_both_rules_of_a_failure_that_needs_both() -> None:
+    _, plans = reduce(lambda plan: failure_of(plan) if plan.schedule == PAUSES + DROPS else None)
+    assert STORM.storm is not None
+    assert {plan.storm.rules for plan in plans if plan.storm} == {STORM.storm.rules}
+
+
+@pytest.mark.parametrize(
+    ("fault_count", "short_failure_at", "remaining", "seconds"),
+    [(10, 100, 10, 60), (40, 100, 8, 160), (40, 150, 8, 180), (40, 200, 40, 180)],
+)
+def test_only_a_long_storm_gets_further_time(
+    fault_count: int, short_failure_at: int, remaining: int, seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0.0
+    monkeypatch.setattr("tercet.sim.search.shrinking.cpu_seconds", lambda: now)
+
+    def run(plan: TestPlan) -> SimulationResult:
+        """Take half a second. Only complete storms fail, and a late one has eight faults."""
+        nonlocal now
+        now += 0.5
+        if plan.storm is not None:
+            fails = now == short_failure_at
+        else:
+            fails = plan.schedule == PAUSES[: fault_count if plan.seed == STORM.seed else 8]
+        result = failure_of(plan, PAUSES[:8] if plan.storm else ())
+        return replace(result, error=AssertionError() if fails else None)
+
+    failure = replace(failure_of(STORM, PAUSES[:fault_count]), error=AssertionError())
+    assert len(shrink(run, failure).plan.schedule) == remaining
+    assert now == pytest.approx(seconds, abs=2)
