@@ -107,7 +107,7 @@ class Table(ABC):
         self.summary = summary
         self.budget = budget
         self._added_deaths = added_deaths
-        #: If it is not None, one run of this step follows each run of the other steps.
+        #: If it is not None, one run of this step follows each other run, unless ``search`` skips its turn.
         self.alternating: Step | None = None
         self.stages = stages_for(baseline, space.kinds, space.file_system)
         self.lengths = choose_fault_lengths(baseline, space.longest_fault_seconds)

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 import tercet
 from tercet.sim.faults.storm_plan import ACTIONS, CUT_ACTIONS, MESSAGE_ACTIONS, StormPlan
 from tercet.sim.recording.timeline import FaultEvent
-from tercet.sim.search.budget import Shard
+from tercet.sim.search.budget import Shard, Uncharged
 from tercet.sim.search.plan import TestPlan, read_plan, sorted_by_time
 from tercet.sim.search.random_plans import HypothesisOptions
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
 from tercet.sim.search.shrinking import shrink
+from tercet.sim.search.sources import PlanQueue, Step
 from tercet.sim.search.space import SearchSpace
 from tercet.sim.search.storms import plan_storms
 from tercet.sim.search.summary import Summary
@@ -275,6 +276,28 @@ def test_every_second_run_is_a_storm_and_the_others_stay_the_same(mode: str) -> 
     assert all(plan.storm and plan in expected for plan in plans[1::2])
     assert plans[::2] == plans_of(table_for(mode, cues=()))[0]
     assert plans == plans_of(table_for(mode))[0]
+
+
+@pytest.mark.parametrize(("storm_operations", "storm_count"), [(10, 20), (20, 11), (100, 4)])
+def test_long_storms_skip_turns_after_the_first_ones(
+    storm_operations: int, storm_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.sim.search.search._FULL_TURNS_MAX", 4)
+    table = table_for("seeds")
+    others = Step(
+        PlanQueue("others", map(TestPlan, range(20))), Uncharged(table.budget), adds_baselines=False
+    )
+    monkeypatch.setattr(table, "steps", lambda: iter([others]))
+    plans = []
+
+    def pretend(plan: TestPlan) -> SimulationResult:
+        plans.append(plan)
+        operations = storm_operations if plan.storm else 10
+        return replace(baseline(), plan=plan, activity=baseline().activity[:operations])
+
+    Search(table, pretend).find_failure()
+    assert all(plan.storm for plan in plans[1:8:2])
+    assert sum(plan.storm is not None for plan in plans) == storm_count
 
 
 def test_example_gets_a_storm_for_each_seed() -> None:
