@@ -37,8 +37,10 @@ TASKS_MAX: Final = 10_000
 #: The last places are only for callers with few open calls, so that a flood does not keep the others out.
 RESERVED_TASKS: Final = 500
 _FEW_TASKS: Final = 50
-#: While this many bytes of results wait for the window, no further call of that caller starts.
+#: While this many bytes of results wait for the window, no further call of that caller starts, and its
+#: generators get no credit.
 BACKLOG_BYTES_MAX: Final = 8 << 20
+SILENT_CALLER: Final = "its process has had no answer from this one in time"
 
 #: The arguments of the calls that wait for their start. A correct caller stays below this.
 _WAITING_BYTES_MAX: Final = 96 << 20
@@ -96,6 +98,7 @@ class Callee(Circuit):
         self._waiting: OrderedDict[Task, None] = OrderedDict()  # those that the driver has not taken
         self._waiting_bytes = 0
         self._streams_with_items: dict[Task, None] = {}
+        self._credits: dict[int, int] = {}  # by call: those that wait for the backlog to shrink
         self._last_number = 0
         self._signatures: list[bytes] = []
         self._signatures_bytes = 0
@@ -111,14 +114,16 @@ class Callee(Circuit):
         """Return whether the caller has missed its pings, so that the circuit must be closed."""
         return now > self._valid_until and now > self._opened_at + SILENCE_SECONDS
 
-    def tick(self, now: float) -> bool:
-        """Ping the caller. Return False if the circuit must be closed, because the next tick is too late."""
-        if self.is_silent(now + TICK_SECONDS):
-            return False
+    def tick(self, now: float) -> str:
+        """Ping the caller. Return why the circuit must be closed, or ""."""
+        if self.is_silent(now + TICK_SECONDS):  # the next tick would be too late
+            return SILENT_CALLER
+        if self._is_acknowledgment_overdue():
+            return "this process has not acknowledged the packets of its callee"
         if now + TICK_SECONDS / 2 >= self._pinged_at + PING_SECONDS:
             self._ping(now)
         self._shrink_window()
-        return True
+        return ""
 
     def receive(self, data: bytes) -> None:
         """Handle a packet with frames. After a ``ProtocolError``, close the circuit."""
@@ -132,9 +137,8 @@ class Callee(Circuit):
                 if task := self._tasks.get(frame.call):
                     self.cancel(task)
             elif kind is Credit:
-                if task := self._tasks.get(frame.call):
-                    task.credit = min(task.credit + frame.size, STREAM_WINDOW_BYTES)
-                    self._shared.changed.append(task)
+                if frame.call in self._tasks:
+                    self._credits[frame.call] = self._credits.get(frame.call, 0) + frame.size
             elif kind is Describe:
                 self._on_describe(self._joined(frame.value))
             elif kind is Part:
@@ -143,8 +147,18 @@ class Callee(Circuit):
                 self._joined(b"")  # a ``Discard``
         if self._backlog:
             self._send_backlog()
+        # A faulty caller may grant credit for items that have not left, and acknowledge nothing.
+        if self._credits and self.backlog_bytes <= BACKLOG_BYTES_MAX:
+            self._apply_credits()
         if self._waiting:
             self._shared.ready[self] = None
+
+    def _apply_credits(self) -> None:
+        for number, size in self._credits.items():
+            if task := self._tasks.get(number):
+                task.credit = min(task.credit + size, STREAM_WINDOW_BYTES)
+                self._shared.changed.append(task)
+        self._credits.clear()
 
     def _on_pong(self, pong: Pong) -> None:
         # A late ``Open`` can create a second circuit with the ID of a closed one. The caller has been told
@@ -247,7 +261,7 @@ class Callee(Circuit):
         if self.is_closed:
             return
         if outcome is Outcome.ABSENT:
-            self._send_now(End(task.number, outcome, b""))
+            self._send_now(End(task.number, outcome, b""))  # its caller may be waiting to try a successor
         else:
             self._send_value(End(task.number, outcome, value))
 

@@ -205,7 +205,10 @@ class Caller(Circuit):
         for frame in self._read(data):
             kind = type(frame)
             if kind is End:
-                value = self._joined(frame.value) if self._parts else frame.value
+                value = frame.value
+                # ``ABSENT`` and ``BUSY`` have no value, and may arrive between the parts of another frame.
+                if self._parts and frame.outcome < Outcome.ABSENT:
+                    value = self._joined(value)
                 if frame.outcome > Outcome.BUSY:
                     raise ProtocolError(f"the callee has sent the outcome {frame.outcome.name}")
                 if call := self._calls.get(frame.call):
@@ -269,6 +272,8 @@ class Caller(Circuit):
             if now >= give_up_at:
                 self._end(call, Outcome.LOST, b"it was cancelled, but its task has not ended")
         if self.is_open:
+            if self._is_acknowledgment_overdue():
+                return "its process does not acknowledge the packets of this one"
             self._shrink_window()
             self._send_waiting(now)  # a call that was withdrawn or given up may have left room
         if now >= self._progress_at + patience:

@@ -1,8 +1,9 @@
 """What both ends of a circuit share: batches of frames, large values in parts, and a window in bytes.
 
 The window keeps load out of the members: what exceeds it waits at its sender. It grows by what the other end
-acknowledges, as in TCP's slow start. Each tick cuts it to what was acknowledged since the previous tick. So
-the bytes in flight are about what the path delivers in half a second, and a ping never waits much longer.
+acknowledges within two ticks, as in TCP's slow start. Each tick cuts it to what was acknowledged since the
+previous tick. So the bytes in flight are about what the path delivers in half a second, or else the minimum
+of the window. A ping waits only behind them.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ _PART_BYTES_MAX: Final = 128 << 10
 _BATCH_BYTES: Final = 64 << 10
 #: The longest value is a batch of items whose last one has the largest size.
 _JOINED_BYTES_MAX: Final = VALUE_BYTES_MAX + STREAM_BATCH_BYTES
+#: A correct end acknowledges a packet with its next ping or pong, long before this many ticks.
+_ACKNOWLEDGMENT_TICKS: Final = 60
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -93,6 +96,10 @@ class Circuit:
         self._in_flight = 0  # the bytes of the batch and of the unacknowledged packets
         self._unacknowledged: deque[int] = deque()  # the size of each such packet
         self._acknowledged_in_tick = 0
+        self._in_flight_at_tick = 0
+        self._late_bytes = 0  # at the last tick: those that were already in flight at the tick before
+        self._due_packets = 0  # these must be acknowledged after ``_ticks_until_due``
+        self._ticks_until_due = _ACKNOWLEDGMENT_TICKS
         self._backlog: deque[ValueFrame] = deque()
         self._sent_of_first = 0  # the bytes of the first value in the backlog that were sent as parts
         self._parts = bytearray()  # those of the next value
@@ -171,9 +178,21 @@ class Circuit:
     def _shrink_window(self) -> None:
         """In a tick: limit the window to what the path has delivered since the previous one."""
         self._window = max(WINDOW_BYTES_MIN, min(self._window, self._acknowledged_in_tick))
+        self._late_bytes = max(0, self._in_flight_at_tick - self._acknowledged_in_tick)
+        self._in_flight_at_tick = self._in_flight
         self._acknowledged_in_tick = 0
         if 2 * self._in_flight >= self._window:
             self._mark_dirty()  # the last packet may not have asked for an acknowledgment
+
+    def _is_acknowledgment_overdue(self) -> bool:
+        """In a tick: return whether the other end makes ``_unacknowledged`` grow without a limit."""
+        self._ticks_until_due -= 1
+        if self._ticks_until_due > 0:
+            return False
+        is_overdue = self._sent_packets - len(self._unacknowledged) < self._due_packets
+        self._due_packets = self._sent_packets
+        self._ticks_until_due = _ACKNOWLEDGMENT_TICKS
+        return is_overdue
 
     # Receiving.
 
@@ -193,7 +212,8 @@ class Circuit:
             size += unacknowledged.popleft()
         self._in_flight -= size
         self._acknowledged_in_tick += size
-        if self._window < WINDOW_BYTES_MAX:
+        # On a slow link, a large packet is acknowledged late and at once. That shows no spare capacity.
+        if self._window < WINDOW_BYTES_MAX and self._acknowledged_in_tick > self._late_bytes:
             self._window = min(self._window + size, WINDOW_BYTES_MAX)
         if batch.wants_acknowledgment:
             self._mark_dirty()

@@ -11,9 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import Final
 
-from .callee import Callee, Task
+from .callee import SILENT_CALLER, Callee, Task
 from .caller import Call, Caller
 from .circuit import TICK_SECONDS, Shared
 from .packets import (
@@ -37,8 +36,6 @@ from .packets import (
     endpoint_id,
     packet,
 )
-
-_SILENT_CALLER: Final = "its process has had no answer from this one in time"
 
 
 class Endpoint:
@@ -207,7 +204,7 @@ class Endpoint:
             elif kind == REDACT:
                 circuit.may_read = False
             elif circuit.is_silent(now):
-                self._close_callee(circuit, _SILENT_CALLER)
+                self._close_callee(circuit, SILENT_CALLER)
             else:
                 circuit.receive(data)
         except ProtocolError as problem:
@@ -221,7 +218,7 @@ class Endpoint:
 
     def _accept(self, link: Link, circuit_id: int, request: Open, now: float) -> None:
         if circuit_id not in self._callees and link in (self.link, self._loopback):
-            link.send(packet(ACCEPT, circuit_id, Accept(self._token())))
+            link.send(packet(ACCEPT, circuit_id, Accept(request.service, self._token())))
             self._callees[circuit_id] = Callee(
                 self.shared, link, circuit_id, request.service, now, may_read=request.may_read
             )
@@ -253,8 +250,8 @@ class Endpoint:
             elif caller.is_time_to_open_again(now):
                 self._send_open(caller)
         for callee in list(self._callees.values()):
-            if not callee.tick(now):
-                self._close_callee(callee, _SILENT_CALLER)
+            if reason := callee.tick(now):
+                self._close_callee(callee, reason)
         ended = [link for link in self._links if not link.tick(TICK_SECONDS) or self._is_unused(link)]
         for link in ended:
             self.remove_link(link, "the member of this process was silent")

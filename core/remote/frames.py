@@ -40,7 +40,7 @@ class _Frame(msgspec.Struct, array_like=True, gc=False):
 
 
 class Part(_Frame, tag=0):
-    """A piece of the value of the next frame that has one."""
+    """A piece of the value of the next frame that has one. An ``End`` that refuses a call has none."""
 
     value: bytes
 

@@ -12,10 +12,12 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 SERVED_PREFIX: Final = b"tercet/serve/"
-#: The longest key, in bytes of UTF-8.
-KEY_BYTES_MAX: Final = 255
+#: The longest key, in bytes of UTF-8. A NUL counts twice. So each key fits in a presence table.
+KEY_BYTES_MAX: Final = 198
 
-_ROW: Final = re.compile(rb"tercet/serve/([^/]+)/((?:[^/%]|%2[5F])+)/([0-9a-f]{16})-([0-9a-f]{1,15})")
+_ROW: Final = re.compile(
+    rb"tercet/serve/([^/]+)/((?:[^/%]|%2[5F])+)/([0-9a-f]{16})-(0|[1-9a-f][0-9a-f]{0,14})"
+)
 
 
 class Tenure(StrEnum):
@@ -88,7 +90,7 @@ def check_key(key: object) -> None:
     if not isinstance(key, str):
         raise TypeError(f"the key of an instance must be a str, got {key!r:.100}")
     try:
-        size = len(key.encode())
+        size = len(key.encode()) + key.count("\0")
     except UnicodeEncodeError:
         raise ValueError(f"the key of an instance must be valid Unicode, got {key!r:.100}") from None
     if not 1 <= size <= KEY_BYTES_MAX:

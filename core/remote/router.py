@@ -46,7 +46,10 @@ from .packets import (
 
 #: The circuits of one endpoint, as caller and as callee. Beyond that, it can open no further one.
 CIRCUITS_MAX: Final = 10_000
+#: While this many paths wait for their ``Accept``, a member takes no further ``Open`` from other members.
+SEARCHES_MAX: Final = 50_000
 _SERVICE_CHARACTERS_MAX: Final = 255
+_REASON_CHARACTERS_MAX: Final = 1000
 
 #: Returns the user of a token and of a certificate's name: "" if they identify nobody, and None if this
 #: member has not applied the entry that issued the token.
@@ -95,6 +98,13 @@ class _Path:
     delivered: int = 0  # the packets with frames that were passed on to the callee
     waited_seconds: float = 0.0  # for ``Accept``
 
+    def may_accept(self, port: Port, accept: Accept) -> bool:
+        """Return whether an ``Accept`` answers ``request``."""
+        # A caller may have hung up, and reused the ID for another class. Only that one would be checked.
+        if port is self.caller or accept.service != self.request.service:
+            return False
+        return bool(port.member) or port.endpoint == self.request.endpoint
+
 
 class Router:
     """Forwards packets between ports. After each step, the driver writes the outboxes of ``unsent``.
@@ -112,12 +122,14 @@ class Router:
         self.unsent: list[Link] = []
         self.ports: dict[Port, None] = {}  # oldest first
         self.paths: dict[int, _Path] = {}
-        self.endpoints: dict[int, Port] = {}  # the newest port of each, unless it has left
+        self.endpoints: dict[int, Port] = {}  # the newest usable port of each
         self.members: dict[int, Port] = {}  # likewise
         self.is_stopping = False
         self.forwarded_packets = 0
         self.forwarded_bytes = 0
         self.overflows = 0
+        self._usable: dict[int, list[Port]] = {}  # by endpoint: the ports that it has not left, oldest first
+        self._searches: dict[int, _Path] = {}  # the paths that wait for ``Accept``
         self._auth = auth
         self._identify = identify
         self._checked_revision = 0
@@ -129,6 +141,7 @@ class Router:
         port = Port(self.unsent, 0, endpoint, common_name)
         self.ports[port] = None
         self.endpoints[endpoint] = port
+        self._usable.setdefault(endpoint, []).append(port)
         return port
 
     def add_member(self, member: int) -> Port:
@@ -136,16 +149,15 @@ class Router:
         port = Port(self.unsent, member, 0, "")
         self.ports[port] = None
         self.members[member] = port
-        for path in self.paths.values():
-            if path.callee is None and not path.caller.member:
+        for path in self._searches.values():
+            if not path.caller.member:
                 port.send(packet(OPEN, path.id, path.request))
         return port
 
     def remove(self, port: Port) -> None:
         """Close the paths of a link that has ended. A repeat does nothing."""
         self.ports.pop(port, None)
-        if self.endpoints.get(port.endpoint) is port:
-            del self.endpoints[port.endpoint]
+        self._stop_using(port)
         if self.members.get(port.member) is port:
             del self.members[port.member]
             for other in self.ports:  # both members may have dialed
@@ -155,18 +167,33 @@ class Router:
         for path in list(port.paths.values()):
             self._close(path, reason)
 
+    def _stop_using(self, port: Port) -> bool:
+        """Send an endpoint's port no further ``Open``. Return whether it was usable."""
+        usable = self._usable.get(port.endpoint, [])
+        if port not in usable:
+            return False
+        usable.remove(port)
+        if usable:
+            # A member that resumes may greet the connection that its process has given up after the live one.
+            self.endpoints[port.endpoint] = usable[-1]
+        else:
+            del self.endpoints[port.endpoint]
+            del self._usable[port.endpoint]
+        return True
+
     def stop(self) -> None:
         """Send the endpoints and the callers elsewhere. Open calls continue."""
         self.is_stopping = True
-        for port in self.endpoints.values():
-            port.send(packet(LEAVE))
+        for usable in self._usable.values():
+            for port in usable:
+                port.send(packet(LEAVE))
         for path in list(self.paths.values()):
             self._retire(path)
 
     def tick(self) -> list[Port]:
         """Call this every ``PING_SECONDS``. Return the silent ports, whose links the driver must close."""
         self._check_changed_permissions()
-        for path in [path for path in self.paths.values() if path.callee is None]:
+        for path in list(self._searches.values()):
             path.waited_seconds += PING_SECONDS
             if path.waited_seconds > SILENCE_SECONDS:
                 self._close(path, "its process does not respond")
@@ -229,7 +256,9 @@ class Router:
             close = body_of(data, Close)
             self._forget(path)
             # Only the caller's own member may tell it that its credentials are insufficient.
-            path.caller.send(packet(RESET, path.id, replace(close, cause=Cause.LOST)))
+            # A longer reason could make the next member close its link.
+            passed_on = Close(Cause.LOST, close.reason[:_REASON_CHARACTERS_MAX], close.delivered)
+            path.caller.send(packet(RESET, path.id, passed_on))
         elif path.caller.is_full:
             self._overflow(path)
         else:
@@ -240,8 +269,7 @@ class Router:
         self._close(path, "a member has no memory for the packets that one of the two does not read")
 
     def _on_leave(self, port: Port) -> None:
-        if self.endpoints.get(port.endpoint) is port:
-            del self.endpoints[port.endpoint]
+        if self._stop_using(port):
             for path in list(port.paths.values()):
                 self._retire(path)
 
@@ -279,8 +307,10 @@ class Router:
 
     def _new_path(self, port: Port, circuit: int, request: Open) -> _Path | None:
         """Record a path that waits for its callee. Return None if its caller is refused."""
+        if port.member and len(self._searches) >= SEARCHES_MAX:
+            return None
         path = _Path(circuit, replace(request, token="", hops=0), port)
-        self.paths[circuit] = port.paths[circuit] = path
+        self.paths[circuit] = self._searches[circuit] = port.paths[circuit] = path
         if not port.member:
             path.caller_credentials = _Credentials(request.token)
             path.request = replace(path.request, may_read=True)
@@ -291,12 +321,12 @@ class Router:
         return self.paths.get(circuit)
 
     def _on_accept(self, port: Port, circuit: int, accept: Accept) -> None:
-        path = self.paths.get(circuit)
-        is_awaited = path is not None and path.callee is None and port is not path.caller
-        if path is None or not is_awaited or not (port.member or port.endpoint == path.request.endpoint):
+        path = self._searches.get(circuit)
+        if path is None or not path.may_accept(port, accept):
             if not port.is_full:
                 port.send(packet(HANG_UP, circuit, Close()))
             return
+        del self._searches[circuit]
         path.callee = port
         port.paths[circuit] = path
         if not port.member:
@@ -305,14 +335,16 @@ class Router:
         if circuit in self.paths:
             port.packet_bytes_max = path.caller.packet_bytes_max = PACKET_BYTES_MAX
             if path.caller.member:
-                path.caller.send(packet(ACCEPT, circuit, Accept()))
+                path.caller.send(packet(ACCEPT, circuit, Accept(accept.service)))
             if not path.request.may_read:  # the permission may have been lost since ``Open`` was passed on
                 port.send(packet(REDACT, circuit))
 
     def _forget(self, path: _Path) -> None:
         del self.paths[path.id]
         del path.caller.paths[path.id]
-        if path.callee is not None:
+        if path.callee is None:
+            del self._searches[path.id]
+        else:
             del path.callee.paths[path.id]
 
     def _close(

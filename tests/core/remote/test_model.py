@@ -1,0 +1,414 @@
+"""A model of calls: three processes and three members, under any order of deliveries, ticks and faults.
+
+``Process`` checks that a call starts at most once, that a definite outcome is true, and that values and items
+arrive intact, once and in order. The invariants here add cancellation, pings and windows. After each run, the
+faults end: then all calls must end, new ones must succeed, and no state may remain.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter, defaultdict
+from itertools import combinations, product
+from math import inf
+from typing import Any, ClassVar, Final
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+
+from tercet.core.auth.values import READ
+from tercet.core.remote.caller import GIVE_UP_SECONDS, IDLE_SECONDS
+from tercet.core.remote.circuit import TICK_SECONDS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
+from tercet.core.remote.frames import ITEM_BYTES, STREAM_WINDOW_BYTES, VALUE_BYTES_MAX, Outcome, Ping, Pong
+from tercet.core.remote.keys import service_prefix
+from tercet.core.remote.packets import SILENCE_SECONDS, TO_CALLEE, TO_CALLER, Link
+
+from tests.support.core.remote.network import (
+    INSTANCE,
+    SERVICE,
+    TIMEOUT_SECONDS,
+    Attempt,
+    Network,
+    Process,
+    Socket,
+)
+from tests.support.core.remote.packets import packets_in
+
+THREE = st.integers(0, 2)
+PICKS = st.integers(0, 23)
+SIZES = st.sampled_from([10, 10, 10, 5000, 70_000, 300_000, VALUE_BYTES_MAX])
+#: How often each socket is read after an action. A round trip takes up to eight steps.
+STEPS = st.sampled_from([0, 1, 2, 3, 5, 8, 20])
+#: A window may be exceeded by one part, and by the frames without values.
+WINDOW_SLACK_BYTES: Final = 20 << 10
+
+
+class Tap:
+    """Reads the packets that one process writes and receives, and checks its windows."""
+
+    def __init__(self, process: Process) -> None:
+        #: By circuit: when the process sent the latest ping whose answer it has received.
+        self.answered_at: dict[int, float] = defaultdict(lambda: -inf)
+        self._network = process.network
+        self._pinged_at: dict[tuple[int, int], float] = {}
+        self._splitters: dict[Link, Link] = defaultdict(lambda: Link([]))
+        self._sizes: dict[int, list[int]] = defaultdict(list)  # of the written packets, by circuit
+        self._acknowledged: Counter[int] = Counter()
+        process.on_write = self._on_write
+        process.on_read = self._on_read
+
+    def _on_write(self, link: Link, data: bytes) -> None:
+        for packet in packets_in(data):
+            if packet.kind not in (TO_CALLEE, TO_CALLER):
+                continue
+            frames = packet.batch().frames
+            for ping in (frame for frame in frames if isinstance(frame, Ping)):
+                self._pinged_at[packet.circuit, ping.serial] = self._network.now
+            sizes = self._sizes[packet.circuit]
+            sizes.append(sum(len(getattr(frame, "value", b"")) for frame in frames))
+            acknowledged_bytes = sum(sizes[: self._acknowledged[packet.circuit]])
+            window = min(WINDOW_BYTES_MIN + acknowledged_bytes, WINDOW_BYTES_MAX)
+            assert sum(sizes) - acknowledged_bytes <= window + WINDOW_SLACK_BYTES, "a window was exceeded"
+
+    def _on_read(self, link: Link, data: bytes) -> None:
+        for packet in packets_in(data, self._splitters[link]):
+            if packet.kind not in (TO_CALLEE, TO_CALLER):
+                continue
+            batch = packet.batch()
+            self._acknowledged[packet.circuit] = batch.acknowledged
+            for pong in (frame for frame in batch.frames if isinstance(frame, Pong)):
+                self.answered_at[packet.circuit] = self._pinged_at[packet.circuit, pong.serial]
+
+
+class CallsMachine(RuleBasedStateMachine):
+    #: What all runs together have reached.
+    reached: ClassVar[set[object]] = set()
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = Network(members=3, processes=3)
+        self.taps = {process: Tap(process) for process in self.network.processes}
+        self.cancelled_at: dict[Attempt, float] = {}
+        self.has_fault = False  # since the last repair
+        self.calm_at = 0.0  # from then on, the faults before the last repair affect no new call
+        self.undisturbed: set[Attempt] = set()
+
+    def _steps(self, steps: int) -> None:
+        for _ in range(steps):
+            if not self.network.step():
+                return
+
+    def _disturb(self) -> None:
+        self.has_fault = True
+        self.undisturbed = {attempt for attempt in self.undisturbed if attempt.outcome is not None}
+
+    def _socket(self, pick: int) -> Socket | None:
+        sockets = self.network.sockets()
+        return sockets[pick % len(sockets)] if sockets else None
+
+    def _call(self, caller: int, callee: int, **options: Any) -> None:
+        processes = self.network.processes
+        if not processes[caller].is_frozen:
+            attempt = processes[caller].call(processes[callee], **options)
+            if not self.has_fault and self.network.now >= self.calm_at:
+                self.undisturbed.add(attempt)
+
+    # The applications. Most calls go from the first process to the second, so that they share a circuit.
+
+    @initialize(is_open=st.booleans())
+    def begin(self, is_open: bool) -> None:
+        self._call(0, 1, waits=True)
+        self._steps(20 if is_open else 0)
+
+    @rule(
+        pair=st.sampled_from([(0, 1)] * 9 + list(product(range(3), repeat=2))),
+        calls=st.lists(
+            st.fixed_dictionaries({
+                "argument_bytes": SIZES,
+                "result_bytes": SIZES,
+                "waits": st.booleans(),
+                "is_shielded": st.booleans(),
+                "instance": st.sampled_from([INSTANCE, INSTANCE, INSTANCE, INSTANCE + 1]),
+            }),
+            min_size=1,
+            max_size=3,
+        ),
+        steps=STEPS,
+    )  # fmt: skip
+    def call(self, pair: tuple[int, int], calls: list[dict[str, Any]], steps: int) -> None:
+        for options in calls:
+            self._call(*pair, **options)
+        self._steps(steps)
+
+    @rule(steps=STEPS)
+    def short_call(self, steps: int) -> None:
+        self._call(0, 1)
+        self._steps(steps)
+
+    @rule(
+        callee=THREE,
+        shape=st.sampled_from([(0, 10), (3, 10), (400, 2000), (9, 100_000), (2, VALUE_BYTES_MAX)]),
+        is_reading=st.booleans(),
+        steps=STEPS,
+    )
+    def stream(self, callee: int, shape: tuple[int, int], is_reading: bool, steps: int) -> None:
+        self._call(0, callee, items=shape[0], result_bytes=shape[1], is_reading=is_reading)
+        self._steps(steps)
+
+    @rule(pick=PICKS)
+    def read_a_batch(self, pick: int) -> None:
+        streams = [attempt for attempt in self.network.attempts if attempt.call.has_started]
+        if streams and not (attempt := streams[pick % len(streams)]).caller.is_frozen:
+            attempt.caller.read(attempt, batches=1)
+
+    @rule(pick=PICKS, steps=STEPS)
+    def finish(self, pick: int, steps: int) -> None:
+        running = [attempt for attempt in self.network.attempts if attempt.is_running]
+        if running and not (attempt := running[pick % len(running)]).callee.is_frozen:
+            attempt.callee.finish(attempt)
+        self._steps(steps)
+
+    @rule(pick=PICKS, steps=STEPS)
+    def cancel(self, pick: int, steps: int) -> None:
+        unfinished = [attempt for attempt in self.network.attempts if attempt.call.outcome is None]
+        if unfinished and not (attempt := unfinished[-pick % len(unfinished)]).caller.is_frozen:
+            attempt.caller.cancel(attempt)
+            self.cancelled_at.setdefault(attempt, self.network.now)
+        self._steps(steps)
+
+    # Deliveries and time.
+
+    @rule(pick=PICKS, size=st.sampled_from([1, 12, 13, 14, 40, 20_000, inf]))
+    def deliver(self, pick: int, size: float) -> None:
+        pending = [socket for socket in self.network.sockets() if socket.unread]
+        if pending:
+            self.network.deliver(pending[pick % len(pending)], size)
+
+    @rule()
+    def settle(self) -> None:
+        self.network.settle()
+        # Without a fault, nothing that the windows hold back has to wait for a tick.
+        for attempt in self.undisturbed:
+            if attempt.outcome is None and attempt.task is not None:
+                assert attempt.is_running, "a result has not arrived"
+                assert attempt.is_task_cancelled == (attempt in self.cancelled_at)
+                if attempt.is_reading and not attempt.is_task_cancelled:
+                    assert attempt.consumed == (attempt.items or 0), "a stream has stalled"
+
+    @rule(ticks=st.sampled_from([1, 2, 4, 11, 19, 24, 44]))
+    def run(self, ticks: int) -> None:
+        for _ in range(ticks):
+            self.network.run(TICK_SECONDS)
+            self.tasks_have_live_callers()
+
+    @rule(ticks=st.sampled_from([1, 2, 5, 12, 23]), steps=st.integers(0, 2))
+    def delay(self, ticks: int, steps: int) -> None:
+        self._disturb()
+        for _ in range(ticks):
+            self._steps(steps)
+            self.network.tick()
+            self.tasks_have_live_callers()
+
+    # Planned changes. They may keep a call from starting, but they lose none.
+
+    @rule(process=THREE, member=THREE, steps=STEPS)
+    def move(self, process: int, member: int, steps: int) -> None:
+        target = self.network.members[member]
+        mover = self.network.processes[process]
+        if not (mover.is_frozen or target.is_frozen or target.router.is_stopping):
+            mover.attach(target)
+        self._steps(steps)
+
+    @rule(member=THREE, steps=STEPS)
+    def stop(self, member: int, steps: int) -> None:
+        if not self.network.members[member].is_frozen:
+            self.network.members[member].stop()
+        self._steps(steps)
+
+    # Faults.
+
+    @rule(pick=PICKS, loses_bytes=st.booleans(), steps=STEPS)
+    def break_link(self, pick: int, loses_bytes: bool, steps: int) -> None:
+        socket = self._socket(pick)
+        if socket is not None and not socket.node.is_frozen:
+            self._disturb()
+            socket.node.close(socket.link)
+            if loses_bytes:
+                socket.other.unread.clear()
+        self._steps(steps)
+
+    @rule(pick=PICKS)
+    def stall_or_resume_one_direction(self, pick: int) -> None:
+        if socket := self._socket(pick):
+            self._disturb()
+            socket.is_stalled = not socket.is_stalled
+
+    @rule(spared=THREE)
+    def cut_two_members(self, spared: int) -> None:
+        self._disturb()
+        self.network.stall(self.network.members[spared - 1], self.network.members[spared - 2])
+
+    @rule(spared=THREE)
+    def dial_again(self, spared: int) -> None:
+        pair = (self.network.members[spared - 1], self.network.members[spared - 2])
+        if not any(member.is_frozen for member in pair):
+            self.network.link(*pair)
+
+    @rule(node=st.integers(0, 5))
+    def freeze_or_resume(self, node: int) -> None:
+        self._disturb()
+        self.network.nodes[node].is_frozen = not self.network.nodes[node].is_frozen
+
+    @rule(member=THREE)
+    def restart(self, member: int) -> None:
+        self._disturb()
+        self.network.members[member].restart()
+
+    @rule(pick=PICKS, steps=STEPS)
+    def fill_a_port_briefly(self, pick: int, steps: int) -> None:
+        ports = [port for member in self.network.members for port in member.router.ports]
+        if ports:
+            self._disturb()
+            port = ports[pick % len(ports)]
+            port.is_full = True
+            self._steps(steps)
+            port.is_full = False
+
+    @rule(process=THREE, steps=STEPS)
+    def revoke_briefly(self, process: int, steps: int) -> None:
+        self._disturb()
+        user = self.network.processes[process].user
+        self.network.users.grant(user, service_prefix(SERVICE) if process else b"remote/Room/", READ)
+        self._steps(steps)
+        self.network.users.grant_all(user, SERVICE)
+
+    @rule()
+    def repair(self) -> None:
+        network = self.network
+        if self.has_fault or any(member.router.is_stopping for member in network.members):
+            self._disturb()
+            self.has_fault = False
+            self.calm_at = network.now + GIVE_UP_SECONDS + 1
+        for node in network.nodes:
+            node.is_frozen = False
+        for socket in network.sockets():
+            socket.is_stalled = False
+        for member in network.members:
+            if member.router.is_stopping:
+                member.restart()
+        self._reconnect()
+
+    def _reconnect(self) -> None:
+        network = self.network
+        network.settle()
+        for member, other in combinations(network.members, 2):
+            if other.id not in member.router.members:
+                network.link(member, other)
+        for process, member in zip(network.processes, network.members, strict=True):
+            if process.endpoint.link is None:
+                process.attach(member)
+
+    # The promises.
+
+    @invariant()
+    def tasks_have_live_callers(self) -> None:
+        now = self.network.now
+        for attempt in self.network.attempts:
+            is_remote = attempt.caller is not attempt.callee
+            is_awake = attempt.callee.ticked_at == now
+            if attempt.is_running and not attempt.is_task_cancelled and is_remote and is_awake:
+                answered_at = self.taps[attempt.callee].answered_at[attempt.call.circuit.id]
+                assert now + TICK_SECONDS <= answered_at + SILENCE_SECONDS, "a task outlives its caller"
+
+    @invariant()
+    def cancelled_calls_end(self) -> None:
+        for attempt, cancelled_at in self.cancelled_at.items():
+            if attempt.caller.ticked_at >= cancelled_at + GIVE_UP_SECONDS:
+                assert attempt.outcome is not None
+
+    @invariant()
+    def generators_stay_within_their_windows(self) -> None:
+        for attempt in self.network.attempts:
+            unread_before_last = attempt.produced - attempt.consumed - 1
+            assert unread_before_last * (attempt.result_bytes + ITEM_BYTES) < STREAM_WINDOW_BYTES
+
+    @invariant()
+    def only_faults_lose_calls(self) -> None:
+        for attempt in self.undisturbed:
+            if attempt not in self.cancelled_at:
+                assert attempt.outcome is not Outcome.LOST, attempt.call.value
+                assert not attempt.is_task_cancelled
+            elif attempt.outcome is Outcome.LOST:
+                assert attempt.is_task_cancelled  # it was shielded for too long
+
+    def teardown(self) -> None:
+        if sys.exception() is None:  # a second failure would hide the first
+            self._check_recovery()
+            self._check_nothing_remains()
+
+    def _check_recovery(self) -> None:
+        network = self.network
+        self.repair()
+        network.run(GIVE_UP_SECONDS + 1)
+        self._reconnect()
+        for attempt in network.attempts:
+            if attempt.is_running and attempt.outcome is not None:
+                assert attempt.is_task_cancelled, "a task continues after the end of its call"
+            attempt.is_reading = True
+            attempt.caller.read(attempt)
+            attempt.callee.finish(attempt)
+        for attempt in network.attempts:
+            assert network.wait(attempt, TIMEOUT_SECONDS) is not None, "a call has stalled"
+            self.reached.add(attempt.outcome)
+        self.only_faults_lose_calls()
+        for caller, callee in product(network.processes, repeat=2):
+            assert network.wait(caller.call(callee)) is Outcome.RETURNED
+
+    def _check_nothing_remains(self) -> None:
+        network = self.network
+        network.run(IDLE_SECONDS + 1)
+        assert not any(attempt.is_running for attempt in network.attempts)
+        for process in network.processes:
+            assert process.endpoint.shared.open_tasks == 0
+            assert len(process.sockets) == 1
+            assert _entries(process.endpoint) == 1  # its link
+            process.close(*process.sockets)
+        network.settle()
+        for member in network.members:
+            assert not any(port.paths for port in member.router.ports)
+            for link in list(member.sockets):
+                member.close(link)
+            assert _entries(member.router) == 0
+
+
+def _entries(owner: object) -> int:
+    """Count the entries in all containers of an object."""
+    return sum(len(value) for value in vars(owner).values() if isinstance(value, dict | list | set))
+
+
+def check(first_seed: int, examples: int) -> None:
+    """Run the model, and check that its runs have reached the outcomes."""
+    CallsMachine.reached.clear()
+    limits = settings(
+        max_examples=examples,
+        stateful_step_count=40,
+        database=None,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
+    run_state_machine_as_test(seed(first_seed)(CallsMachine), settings=limits)  # type: ignore[no-untyped-call]
+    wanted = {Outcome.RETURNED, Outcome.INTERRUPTED, Outcome.ABSENT, Outcome.NOT_SENT, Outcome.LOST}
+    assert wanted <= CallsMachine.reached
+
+
+@pytest.mark.costly
+def test_calls_keep_their_promises() -> None:
+    check(1, examples=60)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first_seed", [2, 3])
+def test_calls_keep_their_promises_in_a_long_search(first_seed: int) -> None:
+    check(first_seed, examples=1500)
