@@ -91,6 +91,7 @@ nav:
           - An uptime monitor that runs its own cluster: examples/monitor.md
           - A booking service, from test to restore: examples/booking.md
           - Feature flags: examples/flags.md
+          - A chat with WebSockets: examples/chat.md
           - Exclusive backup: examples/backup.md
           - Queue without a state machine: examples/queue_worker.md
           - Service registry: examples/services.md

@@ -24,7 +24,7 @@ EXAMPLES = ROOT / "examples"
 PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
 BOOKING = EXAMPLES / "booking.md"
 #: Each starts its own cluster, and its commands share one shell.
-GUIDES = [BOOKING, EXAMPLES / "monitor.md", EXAMPLES / "flags.md"]
+GUIDES = [BOOKING, EXAMPLES / "monitor.md", EXAMPLES / "flags.md", EXAMPLES / "chat.md"]
 
 
 @pytest.fixture(scope="module")
@@ -35,6 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_every_example_has_a_page_a_test_and_an_index_entry() -> None:
     programs = {path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith("test_")}
+    programs.remove("chat_client")  # a part of the chat
     assert {page.stem for page in PAGES} == programs
     assert {path.stem.removeprefix("test_") for path in EXAMPLES.glob("test_*.py")} == programs
     table = (EXAMPLES / "README.md").read_text()
@@ -116,6 +117,16 @@ def test_simulated_test_of_the_flags_fails_without_the_age_limit(tmp_path: Path)
     (tmp_path / "conftest.py").write_text(WITHOUT_SHRINKING)
     report = run_pytest(tmp_path, "-k", "cut_off")
     assert "AssertionError: an outdated flag" in report, report
+
+
+def test_simulated_test_of_the_chat_fails_without_held(tmp_path: Path) -> None:
+    source = (EXAMPLES / "chat.py").read_text()
+    assert source.count("line, held=held") == 1
+    (tmp_path / "chat.py").write_text(source.replace("line, held=held", "line, held=tercet.UNFENCED"))
+    for name in ("chat_client.py", "test_chat.py"):
+        shutil.copy(EXAMPLES / name, tmp_path)
+    report = run_pytest(tmp_path, "-k", "former_room", "--tercet-replay", "0")
+    assert "AssertionError: an overwritten line" in report, report
 
 
 def test_booking_guide_quotes_the_code_of_the_example() -> None:
