@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -16,10 +16,11 @@ from ..blocking_client import call_once
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write
+from ..printers.columns import aligned
 from .machine import is_json
 
 _AMOUNT_COLUMNS: Final = ("REQUESTS", "SHARE", "RECEIVED", "SENT", "SHARE")
-_RIGHT_ALIGNED: Final = frozenset({*_AMOUNT_COLUMNS, "DURATION", "AGE"})
+_table: Final = partial(aligned, right={*_AMOUNT_COLUMNS, "DURATION", "AGE"})
 
 
 def top(context: Context) -> None:
@@ -106,21 +107,6 @@ def _amount_cells(amount: rpc.TrafficAmount, total: rpc.TrafficAmount) -> list[s
         size_text(amount.sent_bytes),
         f"{size / max(1, total_size):.0%}",
     ]
-
-
-def _table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return aligned columns, with ``-`` in empty cells; "" if there are no rows."""
-    if not rows:
-        return ""
-    widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
-    lines = []
-    for row in (headers, *rows):
-        cells = []
-        for header, width, cell in zip(headers, widths, row, strict=True):
-            align = str.rjust if header in _RIGHT_ALIGNED else str.ljust
-            cells.append(align(cell or "-", width))
-        lines.append("  ".join(cells).rstrip() + "\n")
-    return "".join(lines)
 
 
 def _document(message: Message) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from .command import Command, Program, group
 from .machine import MACHINE
 from .register import REGISTER
 from .revert import REVERT
+from .served import SERVED
 from .top import TOP
 
 WRITE_OUT: Final = text_flag(
@@ -522,7 +523,7 @@ ETCDCTL: Final = Program(
         "A simple command line client for etcd3.",
         children=(
             *_KEY_VALUE, *_CLUSTER, *_STREAMS, _MEMBER, *_COPIES, AUTH, USER, ROLE, _CHECK, _CALL, REGISTER,
-            MACHINE, REVERT, TOP,
+            MACHINE, REVERT, SERVED, TOP,
             Command("options", "Show the global command-line flags", "commands.help:options"),
             *common_commands("etcdctl"),
         ),

@@ -168,7 +168,7 @@ def test_no_help_text_has_the_name_of_etcds_tool(program: Program) -> None:
 def test_help_lists_the_commands_that_etcdctl_lacks() -> None:
     section = help_text(ETCDCTL, (ETCDCTL.root,)).partition("Tercet commands\n")[2].partition("\n\n")[0]
     names = [line.split()[0] for line in section.splitlines()]
-    assert names == ["call", "register", "machine", "revert", "top"]
+    assert names == ["call", "register", "machine", "revert", "served", "top"]
 
 
 def test_commands_of_older_releases_are_found_but_not_shown() -> None:
