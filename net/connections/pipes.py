@@ -28,7 +28,7 @@ from .channel import Channel, until_error
 
 
 class CannotRelay(ConnectionError):
-    """The server has responded, but it does not speak this version of the protocol of calls."""
+    """The server is reachable, but it does not speak this version of the protocol of calls."""
 
 
 class Pipe(Protocol):
@@ -123,6 +123,9 @@ async def greet(connection: Connection, *, prefix: bytes = b"", secret: bytes = 
         welcome = body_of(await _read_packet(connection, b"", WELCOME), Welcome)
     except ProtocolError:
         raise CannotRelay("it is Tercet 0.2, etcd or a gRPC proxy, which cannot relay calls") from None
+    except (ConnectionAbortedError, ConnectionResetError):
+        # A member that is killed or has no room for a connection does that too, so this is only a guess.
+        raise CannotRelay("it has closed the connection, like a server that cannot relay calls") from None
     if welcome.version != CALLS_VERSION:
         raise CannotRelay(f"it has version {welcome.version} of calls, but this build has {CALLS_VERSION}")
     if welcome.refusal:

@@ -13,6 +13,7 @@ import trio
 
 import tercet
 
+from tests.support.e2e.echo import check_call, check_cannot_relay
 from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
@@ -425,3 +426,11 @@ async def test_serializable_reads_return_the_members_state(cluster: Cluster) -> 
         assert [page.as_dict() async for page in db.pages(prefix="local/", serializable=True)] == [
             {"local/a": "1"}
         ]
+
+
+async def test_remote_call_runs_on_tercet_and_says_that_etcd_cannot_relay(cluster: Cluster) -> None:
+    [member] = cluster.members
+    if any(member.apply_versions()):
+        await check_call([member.endpoint], [member.endpoint])
+    else:
+        await check_cannot_relay(member.endpoint)

@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import trio
 
+from tests.support.e2e.echo import check_call, check_cannot_relay
 from tests.support.e2e.processes import (
     CTL_TIMEOUT_FLAGS,
     HOST,
@@ -142,8 +144,10 @@ def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: 
 
 
 @pytest.mark.costly
-def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
+def test_proxy_forwards_auth_tokens_but_no_calls_between_processes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, proxy(cluster) as address:
+        trio.run(check_cannot_relay, address)
+        trio.run(check_call, [address, cluster.endpoints], [address, cluster.endpoints])
         for args in (("user", "add", "root:r"), ("auth", "enable")):
             etcdctl(address, *args)
         assert "user name is empty" in etcdctl(address, "get", "k")

@@ -24,6 +24,7 @@ from tercet.core.revision_raise import ROUNDED_MIN
 from tests.support.e2e import running_calls, running_jobs, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
+from tests.support.e2e.echo import check_call, check_cannot_relay
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.running_calls import Amount, Currency, Ledger, Posted
 from tests.support.e2e.running_jobs import Deliveries
@@ -143,6 +144,15 @@ class MixedCluster(Cluster):
 
         wait_until(f"{member.name} is the leader", is_leader)
 
+    def check_calls(self) -> None:
+        """Call between the upgraded members, from clients that also have the endpoints of the others."""
+        old = [member.endpoint for member in self.members if member.program[0] != str(CURRENT)]
+        new = [member.endpoint for member in self.members if member.endpoint not in old]
+        if new:
+            trio.run(check_call, [*old, new[0]], [*old, new[-1]])
+        else:
+            trio.run(check_cannot_relay, old[0])
+
     def check_members(self) -> None:
         """Make each member forward calls to the leader, query its peers, and show all acknowledged sales."""
         for member in self.members:
@@ -197,15 +207,16 @@ def test_embedded_members_at_an_older_apply_version_lose_no_write(baseline: Path
     unlimited = last.arguments
     last.arguments = [*unlimited, "--max-apply-version", str(SUPPORTED[-2])]
 
-    def check_version(restarted: Member) -> None:
+    def check_version_and_calls(restarted: Member) -> None:
         assert restarted is last or restarted.apply_versions()[0] < SUPPORTED[-1]
+        cluster.check_calls()
 
     try:  # as a context manager, the cluster would wait for the newest version
         for member in cluster.members:
             member.start()
         cluster.wait_healthy()
         last.arguments = unlimited  # from its next start on
-        upgrade_with_a_rollback(cluster, baseline, check_version)
+        upgrade_with_a_rollback(cluster, baseline, check_version_and_calls)
     finally:
         cluster.kill_all()
 
