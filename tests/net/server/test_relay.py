@@ -113,29 +113,29 @@ def test_stopping_member_finishes_a_short_call_and_sends_its_processes_elsewhere
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(target.call, Echo.echo, b"", 2.0)
                 await trio.sleep(0.1)
+                member = world._cluster.registered[name]
                 world.inflict("shutdown", name)
                 await until(lambda: relays[name].router.is_stopping, 1.5)
                 assert await target.call(Echo.echo, b"new") == b"new"
-                assert world._sim.running(name)
-            await until(lambda: not world._sim.running(name), 1.5)
+                assert member.is_running
+            await until(lambda: not member.is_running, 1.5)
 
     simulate(test)
 
 
-@pytest.mark.costly
 def test_long_call_delays_a_stop_only_for_the_drain() -> None:
     async def test(world: World) -> None:
-        async with connect("n1") as caller, connect("n2") as callee, callee.serve(Echo(), "key"):
-            async with caller.at("key").stream(Echo.repeat, 1000) as items:
-                world.inflict("shutdown", "n1")
-                began = world.now
-                await until(lambda: not world._sim.running("n1"), DRAIN_SECONDS + 2)
-                assert world.now >= began + DRAIN_SECONDS
-                with pytest.raises(tercet.OutcomeUnknown):
-                    async for _ in items:
-                        pass
+        async with calling(["n1"], ["n1"]) as target, target.stream(Echo.repeat, 100_000) as items:
+            member = world._cluster.registered["n1"]
+            world.inflict("shutdown", "n1")
+            began = world.now
+            await until(lambda: not member.is_running, DRAIN_SECONDS + 2)
+            assert world.now >= began + DRAIN_SECONDS
+            with pytest.raises(tercet.OutcomeUnknown):
+                async for _ in items:
+                    pass
 
-    simulate(test)
+    simulate(test, members=1)
 
 
 def test_removed_member_loses_its_links_even_if_it_does_not_learn_of_its_removal(

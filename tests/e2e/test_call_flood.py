@@ -1,0 +1,121 @@
+"""A flood of calls saturates real members, and slows only its own callers. ``-s`` shows the figures."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import tercet
+from tercet.net.real.launch import spawn
+from tercet.net.server.relay import BUFFERED_BYTES_MAX
+
+from tests.support.e2e.call_flood import Loop
+from tests.support.e2e.echo import Echo
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.paths import ROOT
+
+PROGRAM = [
+    sys.executable, "-c",
+    f"import runpy, sys; sys.path.append({str(ROOT)!r}); "
+    "runpy.run_module('tests.support.e2e.call_flood', run_name='__main__')",
+]  # fmt: skip
+#: An idle member, and the relay's buffers; see docs/reference/limits.md.
+MEMORY_BYTES = (50 << 20) + BUFFERED_BYTES_MAX
+
+
+class Client:
+    """A process with a program of ``call_flood``."""
+
+    def __init__(self, stack: ExitStack, log: Path, *arguments: str) -> None:
+        self._log = log
+        self.process: subprocess.Popen[bytes] = spawn([*PROGRAM, *arguments], log, environment())
+        stack.callback(self.process.wait)
+        stack.callback(self.process.kill)
+
+    def progress(self) -> int:
+        output = self._log.read_text()
+        assert self.process.poll() is None, output
+        return output.count("progress")
+
+
+def relayed_processes(member: Member) -> int:
+    with urllib.request.urlopen(f"http://{member.endpoint}/metrics", timeout=TIMEOUT) as response:
+        [count] = re.findall(rb"^tercet_relay_processes (\d+)", response.read(), re.MULTILINE)
+    return int(count)
+
+
+def anonymous_bytes(member: Member) -> int:
+    assert member.process is not None and member.running(), member.log
+    [kibibytes] = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.process.pid}/status").read_text())
+    return int(kibibytes) << 10
+
+
+@pytest.mark.costly
+def test_flood_causes_no_election_loses_no_lease_and_stays_within_the_memory(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    for member in cluster.members:
+        member.program = [*PROGRAM, "node"]
+    with cluster, ExitStack() as stack:
+        leader = cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        term = leader.status()["raftTerm"]
+        callee = Client(stack, tmp_path / "callee.log", "serve", leader.endpoint, "connected")
+        keys = (leader.name, "connected")
+        floods = [
+            Client(stack, tmp_path / f"{number}.log", kind, member.endpoint, *keys)
+            for number, (kind, member) in enumerate(
+                [("small", leader), ("small", follower), ("large", follower), ("streams", follower)]
+            )
+        ]
+        bystander = stack.enter_context(tercet.connect_sync(follower.endpoint, timeout=20))
+        for key in keys:
+            bystander.at(key).call(Echo.echo, b"")
+        memory = dict.fromkeys(cluster.members, 0)
+        latencies = []
+
+        def observe() -> None:
+            for key in keys:
+                began = time.monotonic()
+                assert bystander.at(key).call(Echo.echo, b"bystander") == b"bystander"
+                latencies.append(time.monotonic() - began)
+            for member in memory:
+                memory[member] = max(memory[member], anonymous_bytes(member))
+
+        def observe_until_progress(clients: list[Client]) -> None:
+            targets = {client: client.progress() + 2 for client in clients}
+
+            def have_progressed() -> bool:
+                observe()
+                return all(client.progress() >= target for client, target in targets.items())
+
+            wait_until("the floods make progress", have_progressed)
+
+        observe_until_progress(floods)
+        reader = floods[-1]
+        processes = relayed_processes(follower)
+        reader.process.send_signal(signal.SIGSTOP)
+        wait_until(
+            "the member drops the frozen reader",
+            lambda: observe() or relayed_processes(follower) < processes,
+        )
+        reader.process.send_signal(signal.SIGCONT)
+        observe_until_progress(floods)
+
+        wait = bystander.at(leader.name).call(Loop.longest_wait)
+        latencies.sort()
+        print(
+            f"MiB: {[size >> 20 for size in memory.values()]}; the leader's longest wait: {wait:.3f} CPU s; "
+            f"bystander: median {latencies[len(latencies) // 2]:.3f} s, longest {latencies[-1]:.3f} s"
+        )
+        assert [member.status()["raftTerm"] for member in cluster.members] == [term] * 3
+        assert callee.process.poll() is None
+        assert max(memory.values()) < MEMORY_BYTES
+        assert wait < 0.5  # half of the election timeout
