@@ -61,6 +61,11 @@ class ShieldedTasks:
         self._scopes: dict[trio.CancelScope, None] = {}  # not a set, whose order differs between runs
         self._is_cancelled = False
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether ``cancel`` was called. ``start_soon`` may then raise, because the nursery has ended."""
+        return self._is_cancelled
+
     def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *arguments: *Ts) -> None:
         """Start a task, like ``trio.Nursery.start_soon``."""
         self._nursery.start_soon(self._run, function, arguments, name=function)

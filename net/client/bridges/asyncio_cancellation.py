@@ -402,6 +402,11 @@ def open_cancellation() -> RepeatedCancellation:
     return _AnyioCancellation(task, anyio)
 
 
+def uses_anyio() -> bool:
+    """Return whether tasks may have AnyIO's cancel scopes."""
+    return _imported_anyio() is not None
+
+
 def require_recent_anyio() -> None:
     """Raise ``ImportError`` if the program has imported an AnyIO whose scopes cannot end a lost block."""
     if _imported_anyio() is not None:

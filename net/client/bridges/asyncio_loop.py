@@ -26,7 +26,13 @@ from tercet.net.world import DetachedConnection, detached
 
 from ..remote.loop import Driven
 from ..rpc.client import RpcClient
-from .asyncio_cancellation import RepeatedCancellation, UncancellableFuture, shield_from_anyio
+from .asyncio_cancellation import (
+    RepeatedCancellation,
+    UncancellableFuture,
+    open_cancellation,
+    shield_from_anyio,
+    uses_anyio,
+)
 from .bridge import BUSY_SECONDS_MAX, ITEMS_PER_YIELD
 
 if TYPE_CHECKING:
@@ -35,6 +41,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _CLOSED_POLL_SECONDS: Final = 1.0
+#: After a loss of the key, a method that still runs after this long is cancelled at each suspension.
+_URGENT_CLEANUP_SECONDS: Final = 0.25  # Fixed: it bounds the delay of a cancellation.
 
 
 class Bridge(Protocol):
@@ -70,15 +78,30 @@ class _Tasks:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        #: Those of the tasks that may enter an AnyIO shield, which a plain cancellation would ignore.
+        self._cancellations: dict[object, RepeatedCancellation] = {}
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], context: Context, name: str) -> object:
+        coroutine = self._run_in_scope(run) if uses_anyio() else run()
         # The loop's task factory might start the task eagerly, before its caller has recorded it.
-        return asyncio.Task(run(), loop=self._loop, name=name, context=context.copy())
+        return asyncio.Task(coroutine, loop=self._loop, name=name, context=context.copy())
 
-    def cancel(self, runner: asyncio.Task[None]) -> None:
-        """Cancel a task once, so that its cleanup can wait. Its caller gives up before that is repeated."""
-        runner.cancel()
-        timer = self._loop.call_later(SILENCE_SECONDS, lambda: RepeatedCancellation(runner).start())
+    async def _run_in_scope(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = asyncio.current_task()
+        self._cancellations[task] = open_cancellation()
+        try:
+            await run()
+        finally:
+            self._cancellations.pop(task).stop()
+
+    def cancel(self, runner: asyncio.Task[None], *, is_urgent: bool) -> None:
+        """Cancel a task once, so that its cleanup can wait. Repeat that just before its caller gives up."""
+        if self._loop.is_closed():  # the garbage collector closes the block
+            return
+        cancellation = self._cancellations.get(runner) or RepeatedCancellation(runner)
+        cancellation.cancel_once()
+        seconds = _URGENT_CLEANUP_SECONDS if is_urgent else SILENCE_SECONDS
+        timer = self._loop.call_later(seconds, cancellation.start)
         runner.add_done_callback(lambda _: timer.cancel())
 
 
@@ -251,7 +274,7 @@ class AsyncioLoop:
                 connection.close()
 
     def flush_soon(self) -> None:
-        if not self._is_flush_due:
+        if not (self._is_flush_due or self._loop.is_closed()):
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
@@ -269,11 +292,17 @@ class AsyncioLoop:
     def check_start(self) -> Awaitable[None]:
         return _DONE
 
+    def is_cancellation(self, error: BaseException) -> bool:
+        task = asyncio.current_task()
+        return task is None or task.cancelling() > 0
+
     def checkpoint(self) -> Awaitable[None]:
         return asyncio.sleep(0)
 
     def before_item(self, buffered: int) -> Awaitable[None]:
         """As in ``Loop``. Like a watch, a stream with a backlog yields only now and then."""
+        if asyncio._get_running_loop() is not self._loop:
+            raise RuntimeError("this stream was opened on another event loop, and can be used only there")
         if buffered % ITEMS_PER_YIELD and self._now() < self._busy_until:
             return self.check_cancelled()
         return self._yield()
@@ -288,8 +317,6 @@ class AsyncioLoop:
 
     def wait(self, owner: Waitable) -> Awaitable[None]:
         """As in ``Loop``."""
-        if asyncio._get_running_loop() is not self._loop:
-            raise RuntimeError("this stream was opened on another event loop, and can be used only there")
         if owner.waiters:  # a reader that polls with a timeout leaves a cancelled future each time
             owner.waiters[:] = [waiter for waiter in owner.waiters if not waiter.done()]
         future: asyncio.Future[None] = self._loop.create_future()
@@ -317,7 +344,7 @@ class AsyncioLoop:
 
     def wake(self, owner: Waitable) -> None:
         for future in owner.waiters:
-            if not future.done():
+            if not (future.done() or self._loop.is_closed()):
                 future.set_result(None)
         owner.waiters.clear()
 

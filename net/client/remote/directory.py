@@ -16,6 +16,7 @@ from tercet.core.errors import TercetError
 from tercet.core.remote.keys import Address, address_of, end_of, service_prefix
 from tercet.net.connections.backoff import Backoff
 
+from ..bridges.trio_thread import ClientClosed
 from ..lease import LeaseLost
 from ..observe import is_transient
 from ..rpc.client import RpcClient
@@ -41,7 +42,7 @@ class Owner(Protocol):
     address: Address
     token: int  # 0: it has no row, as far as it knows
 
-    def lose(self, error: TercetError) -> None:
+    def lose(self, error: Exception) -> None:
         """Its row is gone, or nothing would notice that."""
 
 
@@ -68,7 +69,7 @@ class Directory:
         self._on_unowned_row = on_unowned_row
         self._routes: dict[str, Route] = {}
         self._waiters: dict[str, dict[trio.CancelScope, None]] = {}  # by key
-        self._error: TercetError | None = None  # which has ended the last attempt to follow
+        self._error: Exception | None = None  # which has ended the last attempt to follow
         self._is_following = False
         self._was_used = False
 
@@ -82,6 +83,7 @@ class Directory:
 
         Raises:
             Rejected: The user may not read the keys, or the cluster is another one.
+            ClientClosed: The client was closed.
         """
         self.follow()
         with self._client.world.clock.timeout(seconds) as scope:
@@ -98,7 +100,9 @@ class Directory:
             raise copy(self._error)
 
     def follow(self) -> None:
-        """Load the copy and keep it current, unless that is under way."""
+        """Load the copy and keep it current, unless that is under way. Raises ``ClientClosed``."""
+        if self._client.connector.tasks.is_cancelled:
+            raise ClientClosed
         if not self._is_following:
             self._is_following = True
             self._error = None
@@ -137,21 +141,28 @@ class Directory:
     async def _follow(self) -> None:
         """Keep the copy current while it is needed, or until an error that no retry can fix."""
         backoff = Backoff(self._client.world)
-        loaded_after_restores: int | None = None
+        known_restores = self._client.restores
+        is_stale = True
+        may_go_back = False
         try:
             while self._is_needed():
                 try:
-                    if loaded_after_restores != self._client.restores:
-                        await self._load(may_go_back=loaded_after_restores is not None)
-                        loaded_after_restores = self._client.restores
+                    restores = self._client.restores
+                    if may_go_back or is_stale or restores != known_restores:
+                        await self._load(may_go_back=may_go_back or restores != known_restores)
+                        known_restores = restores
+                        may_go_back = is_stale = False
                     await self._watch(backoff)
                 except TercetError as error:
                     if not is_transient(error):
                         self._fail(error)
                         return
-                    if isinstance(error, Compacted):
-                        loaded_after_restores = -1 if isinstance(error, ClusterRestored) else None
+                    is_stale |= isinstance(error, Compacted)
+                    may_go_back |= isinstance(error, ClusterRestored)
                     await backoff.sleep()
+        except trio.Cancelled:
+            self._fail(ClientClosed())
+            raise
         finally:
             self._is_following = False
             self._routes = {}
@@ -219,7 +230,7 @@ class Directory:
             if owner is not None and owner.token:
                 owner.lose(_lost(address))
 
-    def _fail(self, error: TercetError) -> None:
+    def _fail(self, error: Exception) -> None:
         self._error = error
         for key in self._waiters:
             self._wake(key)

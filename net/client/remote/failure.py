@@ -79,7 +79,7 @@ def refusal(reason: str, kind: Kind = Kind.REFUSED) -> Failure:
     return Failure(kind, _sendable(reason))
 
 
-def failure_of(error: Exception, service: str, *, may_read: bool) -> Failure:
+def failure_of(error: BaseException, service: str, *, may_read: bool) -> Failure:
     """Describe the exception of a method. Without ``may_read``, omit what could quote its state."""
     leaf = only_leaf(error)
     rejection = _encoded_rejection(leaf)
@@ -116,7 +116,8 @@ def _encoded_rejection(error: BaseException) -> tuple[str, str] | None:
 def _is_created_by_method(error: BaseException) -> bool:
     """Return whether the user's code has first raised a rejection. Raising it again keeps its frames."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]
-    return is_deliberate_rejection(error) and not modules[-1].startswith(_OWN_MODULES)
+    is_own = bool(modules) and modules[-1].startswith(_OWN_MODULES)  # a group's leaf may have no frames
+    return is_deliberate_rejection(error) and not is_own
 
 
 def _sendable(text: str) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
 from math import inf
@@ -15,6 +16,7 @@ from tercet.core.remote.frames import Outcome
 from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTaskEvent
 from tercet.net.common.user_errors import exc_info_of
 
+from ..bridges.bridge import BUSY_SECONDS_MAX
 from ..recipes.mutex import LockHandle
 from ..recipes.task_errors import class_names, describe_error, is_bug
 from .driver import LOGGER, Driver
@@ -38,9 +40,21 @@ class Instance(Waitable):
     Attributes:
         held: What its methods get as ``held``; None if it has no key.
         is_open: It takes new calls.
+        is_lost: It has lost its key.
     """
 
-    __slots__ = ("context", "group", "held", "is_open", "key", "kind", "service", "target", "tasks")
+    __slots__ = (
+        "context",
+        "group",
+        "held",
+        "is_lost",
+        "is_open",
+        "key",
+        "kind",
+        "service",
+        "target",
+        "tasks",
+    )
 
     def __init__(self, target: object) -> None:
         if isinstance(target, type):
@@ -53,6 +67,7 @@ class Instance(Waitable):
         self.key = ""
         self.held: LockHandle | None = None
         self.is_open = False
+        self.is_lost = False
         self.tasks: dict[Task, None] = {}
         self.context: Context
         self.group: TaskGroup
@@ -83,6 +98,8 @@ def _bind(kind: type, declaration: bytes) -> _Binding | Failure:
         return _Binding(method, method.signature.compare(declared))
     except Mismatch as problem:
         return refusal(str(problem))
+    except Exception as problem:  # the description comes from another process, and must not end this one
+        return refusal(f"the types cannot be compared: {describe_error(problem)}")
 
 
 class Host:
@@ -110,7 +127,7 @@ class Host:
                 await self._let_finish(instance, grace)
             finally:
                 del self.instances[number]
-                self.end_calls(instance)
+                self._end_calls(instance)
                 await self._loop.wait_shielded(instance, lambda: not instance.tasks)
 
     async def _let_finish(self, instance: Instance, grace: float) -> None:
@@ -119,7 +136,12 @@ class Host:
         while (instance.tasks or driver.endpoint.has_unsent_results) and driver.now() < deadline:
             await self._loop.sleep(_GRACE_POLL_SECONDS)
 
-    def end_calls(self, instance: Instance) -> None:
+    def on_loss(self, instance: Instance) -> None:
+        """End the calls of an instance that has lost its key."""
+        instance.is_lost = True
+        self._end_calls(instance)
+
+    def _end_calls(self, instance: Instance) -> None:
         """Cancel the calls of an instance, and start no further one."""
         instance.is_open = False
         if instance.tasks:
@@ -146,7 +168,8 @@ class Host:
         if instance := self._starting.pop(task, None):
             self._end(task, instance, Outcome.ABSENT, b"")
         elif instance := self._running.get(task):
-            instance.group.cancel(task.runner)
+            is_lost = instance.is_lost or (instance.held is not None and instance.held.lease.lost)
+            instance.group.cancel(task.runner, is_urgent=is_lost)
 
     # One task.
 
@@ -196,7 +219,7 @@ class Host:
         metrics = self._driver.metrics[method]
         metrics.open_tasks += 1
         label = "cancelled"
-        failure: Exception | None = None
+        failure: BaseException | None = None
         if REMOTE_TASKS.is_active:
             REMOTE_TASKS.send(RemoteTaskEvent(task, repr(method), instance.service, instance.key, arguments))
         try:
@@ -204,7 +227,9 @@ class Host:
             running = function(instance.held, **arguments) if method.takes_held else function(**arguments)
             if method.is_stream:
                 await self._stream(task, running, method)
-                if task.is_cancelled:  # the generator has caught it, but its reader must not see a normal end
+                # If the generator has caught a cancellation, its reader must not see a normal end.
+                await self._loop.check_start()
+                if task.is_cancelled:
                     return Outcome.INTERRUPTED, b""
                 value = b""
             else:
@@ -213,19 +238,18 @@ class Host:
             if caller is not None and caller.result_problem:
                 return Outcome.FAILED, refusal(caller.result_problem, Kind.UNREADABLE).encode()
             return Outcome.RETURNED, value
-        except Exception as error:
-            failure = error
+        except BaseException as error:
+            failure, interruption = self._split(error)
+            if failure is None:
+                raise
+            if interruption is not None:  # a cleanup has failed during a cancellation
+                self._report(failure, method, instance)
+                raise interruption from None
             described = failure_of(error, instance.service, may_read=task.circuit.may_read)
             label = "rejected" if described.kind is Kind.REJECTED else "failed"
             if described.kind is not Kind.REJECTED:
                 self._report(error, method, instance)
             return Outcome.FAILED, described.encode()
-        except BaseExceptionGroup as group:  # a cleanup has failed during a cancellation
-            errors, others = group.split(Exception)
-            if errors is not None:
-                self._report(errors, method, instance)
-            assert others is not None
-            raise others from None
         finally:
             metrics.open_tasks -= 1
             metrics.tasks[label] += 1
@@ -236,6 +260,20 @@ class Host:
                     )
                 )
             failure = None  # its traceback refers to this frame
+
+    def _split(self, error: BaseException) -> tuple[BaseException | None, BaseException | None]:
+        """Return the part of an exception that fails only its call, and the part that must propagate."""
+        if isinstance(error, BaseExceptionGroup):
+            return error.split(lambda part: self._is_failure(part))  # Python 3.11 takes no method
+        return (error, None) if self._is_failure(error) else (None, error)
+
+    def _is_failure(self, error: BaseException) -> bool:
+        if isinstance(error, GeneratorExit):
+            return self._loop.is_running_here()  # otherwise, the garbage collector closes the task
+        asyncio = sys.modules.get("asyncio")
+        if asyncio is not None and isinstance(error, asyncio.CancelledError):
+            return not self._loop.is_cancellation(error)  # the method may have awaited a cancelled future
+        return isinstance(error, Exception)
 
     async def _stream(
         self, task: Task, generator: AsyncGenerator[Any, None], method: RemoteMethod[..., Any, Any]
@@ -252,7 +290,9 @@ class Host:
         flush_soon()
         thrown: BaseException | None = None
         overruns = 0
-        async with aclosing(generator):
+        now = self._driver.now
+        busy_until = inf
+        try:
             while True:
                 try:
                     item = await (generator.asend(None) if thrown is None else generator.athrow(thrown))
@@ -267,6 +307,9 @@ class Host:
                     must_pause = circuit.put(task, encode(item))
                     if len(task.items) <= 1:
                         flush_soon()
+                        busy_until = now() + BUSY_SECONDS_MAX
+                    elif now() > busy_until:  # it computes, and has let no flush happen since that item
+                        must_pause = True
                     if must_pause or task.is_cancelled:
                         overruns += 1
                         await self._wait_for_reader(task, is_shielded=overruns > _OVERRUNS_MAX)
@@ -277,6 +320,11 @@ class Host:
                     raise
                 except BaseException as error:
                     thrown = error
+        finally:
+            try:
+                await generator.aclose()
+            except* GeneratorExit:  # a nursery of the generator has wrapped it
+                pass
 
     async def _wait_for_reader(self, task: Task, *, is_shielded: bool) -> None:
         def may_continue() -> bool:
@@ -288,7 +336,7 @@ class Host:
             await self._loop.wait(task)
         await self._loop.checkpoint()
 
-    def _report(self, error: Exception, method: RemoteMethod[..., Any, Any], instance: Instance) -> None:
+    def _report(self, error: BaseException, method: RemoteMethod[..., Any, Any], instance: Instance) -> None:
         """Log an unexpected exception. The caller may be gone, or may take it for a fault."""
         if is_bug(error):
             self._driver.client.world.report_bug(f"{method} at {instance.key!r}", error)

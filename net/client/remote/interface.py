@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -22,7 +23,7 @@ from .driver import Driver
 from .hosting import Host, Instance
 from .loop import Loop
 from .method import remote_methods, service_of
-from .metrics import method_samples
+from .metrics import MethodMetrics, method_samples
 from .registration import InstanceHandle, Keys, Registration
 from .target import Target
 
@@ -66,15 +67,26 @@ class Remote:
         self._client = client
         self._keys = Keys(client)
         self._numbers = count(1)
+        self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of the sides that have ended
         # Two containers on one host can have the same name and process ID.
         suffix = client.world.rng.stream("secret/endpoint").getrandbits(32)
         self._own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
         client.metrics.sources.append(self._samples)
 
     def open_side(self, name: Hashable, loop: Loop) -> Side:
-        """On a loop that has none: create its endpoint."""
+        """On a loop that has no open endpoint: create one."""
+        self.forget_side(name)
         side = self.sides[name] = Side(self._client, self._keys, loop)
         return side
+
+    def forget_side(self, name: Hashable) -> None:
+        """On the client's loop: keep only the counters of an endpoint that has ended, if there is one."""
+        side = self.sides.pop(name, None)
+        if side is not None:
+            for method, metrics in list(side.driver.metrics.items()):
+                total = self._earlier_metrics[repr(method)]
+                total.add(metrics)
+                total.open_calls = total.open_tasks = 0
 
     def at(self, side: Callable[[], Side], key: str) -> Target:
         """See ``Client.at``. ``side`` returns the endpoint of the running loop."""
@@ -112,7 +124,7 @@ class Remote:
         loop = side.driver.loop
         address = self._address(side, instance)
         # The body's cleanup may be slow, but the calls must end with the key.
-        on_loss = partial(loop.from_client, partial(side.host.end_calls, instance))
+        on_loss = partial(loop.from_client, partial(side.host.on_loss, instance))
         registration = Registration(address, Tenure.KEY if fence is None else Tenure.HELD, fence, on_loss)
         async with loop.scope_on_client(self._keys.hold_key(registration, ttl)):
             instance.held = handle = InstanceHandle(registration) if fence is None else held
@@ -134,8 +146,9 @@ class Remote:
 
     def _samples(self) -> Iterator[Sample | HistogramSample]:
         sides = list(self.sides.values())
-        methods = [pair for side in sides for pair in list(side.driver.metrics.items())]
-        return method_samples((repr(method), metrics) for method, metrics in methods)
+        pairs = [pair for side in sides for pair in list(side.driver.metrics.items())]
+        present = [(repr(method), metrics) for method, metrics in pairs]
+        return method_samples([*self._earlier_metrics.items(), *present])
 
 
 def _fence_of(held: Fence) -> LockHandle | None:

@@ -11,7 +11,6 @@ from typing import Final
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.common.wakeup import Waker
 from tercet.net.connections.backoff import Backoff
 
 from ..lease import REVOKE_SECONDS, Lease, LeaseLost, cancel_on_loss, open_lease
@@ -46,6 +45,9 @@ class _SharedLease:
                     await trio.sleep_forever()
         except TercetError as problem:
             error = problem
+        except RuntimeError:  # the revocation has found the client closed, so the lease just expires
+            if not client.connector.tasks.is_cancelled:
+                raise
         finally:
             self._fail_users(error)
             self.ended.set()
@@ -62,18 +64,22 @@ class _SharedLease:
 
 
 class SharedLeases:
-    """One lease for all instances with the same time to live."""
+    """One lease for all instances with the same endpoint and time to live.
+
+    On asyncio, a lease is renewed only while the loop of its first user responds. So two loops share none.
+    """
 
     def __init__(self, client: RpcClient) -> None:
         self._client = client
-        self._leases: dict[int, _SharedLease] = {}
+        self._leases: dict[tuple[int, int], _SharedLease] = {}
 
     @asynccontextmanager
     async def use(self, user: Owner, ttl: int) -> AsyncIterator[Lease]:
         """Yield a live lease. If it is not granted or is lost, ``user.lose`` must cancel the caller."""
-        shared = self._leases.get(ttl)
+        name = (user.address.endpoint, ttl)
+        shared = self._leases.get(name)
         if shared is None or not shared.is_usable or (shared.lease is not None and shared.lease.lost):
-            shared = self._leases[ttl] = _SharedLease()
+            shared = self._leases[name] = _SharedLease()
             self._client.connector.tasks.start_soon(shared.keep, self._client, ttl)
         shared.users[user] = None
         try:
@@ -83,7 +89,8 @@ class SharedLeases:
         finally:
             del shared.users[user]
             if not shared.users:
-                shared.is_usable = False
+                if self._leases.get(name) is shared:
+                    del self._leases[name]
                 shared.scope.cancel()
                 with trio.CancelScope(shield=True):  # its revocation has a short limit
                     await shared.ended.wait()
@@ -95,15 +102,17 @@ class RowRemover:
     def __init__(self, client: RpcClient) -> None:
         self._client = client
         self._rows: dict[bytes, trio.Event] = {}  # each with the event of its removal
-        self._work = Waker()
         self._is_running = False
 
     def remove_soon(self, row: bytes) -> trio.Event:
-        """Delete a row in the background. Return the event of its removal."""
+        """Delete a row in the background. Return an event that is set once it is gone, or is given up."""
+        if self._client.connector.tasks.is_cancelled:  # the client is closed, so the row's lease ends
+            given_up = trio.Event()
+            given_up.set()
+            return given_up
         if not self._is_running:
             self._is_running = True
-            self._client.connector.tasks.start_soon(self._remove_forever)
-        self._work.wake()
+            self._client.connector.tasks.start_soon(self._remove_all)
         return self._rows.setdefault(row, trio.Event())
 
     async def remove(self, row: bytes) -> None:
@@ -112,23 +121,23 @@ class RowRemover:
         with trio.CancelScope(shield=True), self._client.world.clock.timeout(REVOKE_SECONDS):
             await removed.wait()
 
-    async def _remove_forever(self) -> None:
+    async def _remove_all(self) -> None:
         backoff = Backoff(self._client.world)
         batch_size = _DELETES_MAX
-        while True:
-            while not self._rows:
-                batch_size = _DELETES_MAX
-                await self._work.sleep()
-            rows = list(islice(self._rows, batch_size))
-            try:
-                await self._client.txn(success=[Delete(row) for row in rows], idempotent=True)
-            except TercetError as error:
-                if is_transient(error):
-                    await backoff.sleep()
-                    continue
-                if len(rows) > 1:  # the member may allow fewer operations, or deny only one of them
-                    batch_size = 1
-                    continue
-            backoff.reset()
-            for row in rows:
-                self._rows.pop(row).set()
+        try:
+            while self._rows:
+                rows = list(islice(self._rows, batch_size))
+                try:
+                    await self._client.txn(success=[Delete(row) for row in rows], idempotent=True)
+                except TercetError as error:
+                    if is_transient(error):
+                        await backoff.sleep()
+                        continue
+                    if len(rows) > 1:  # the member may allow fewer operations, or deny only one of them
+                        batch_size = 1
+                        continue
+                backoff.reset()
+                for row in rows:
+                    self._rows.pop(row).set()
+        finally:
+            self._is_running = False

@@ -46,8 +46,8 @@ class TaskGroup(Protocol):
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], context: Context, name: str) -> object:
         """Start a task with a copy of ``context``, and return the argument for ``cancel``."""
 
-    def cancel(self, runner: Any) -> None:
-        """Cancel a task that has begun."""
+    def cancel(self, runner: Any, *, is_urgent: bool) -> None:
+        """Cancel a task that has begun. With ``is_urgent``, only a shield lets its cleanup wait for long."""
 
 
 class Loop(Protocol):
@@ -69,7 +69,10 @@ class Loop(Protocol):
         """Raise a cancellation that is due, before a request is sent for the current task."""
 
     def check_start(self) -> Awaitable[None]:
-        """In a new task of a group: raise the cancellation of the block that has opened the group."""
+        """In a task of a group: raise the cancellation of the block that has opened the group."""
+
+    def is_cancellation(self, error: BaseException) -> bool:
+        """Return whether an exception ends the current task because that task was cancelled."""
 
     def is_running_here(self) -> bool:
         """Return whether the caller runs on this loop. The garbage collector may close a task anywhere."""

@@ -8,7 +8,7 @@ without an instance, which the client's directory notices and deletes.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
@@ -34,6 +34,8 @@ from .leases import RowRemover, SharedLeases
 TAKEOVERS_MAX: Final = 64
 #: An instance without a key looks again after this long whether another one still has its name.
 _RECHECK_SECONDS: Final = 30.0  # Fixed: it only repeats a read that the watch normally makes unnecessary.
+#: After the lease of a ``held`` has expired, its own block gets this long to cancel a ``serve`` inside it.
+_OWNER_FIRST_SECONDS: Final = 0.25  # Fixed: it covers a wake-up of another thread.
 
 
 class Registration:
@@ -56,7 +58,7 @@ class Registration:
         self.fence = fence
         self.token = 0
         self.lease: Lease | None = None
-        self.error: TercetError | None = None
+        self.error: Exception | None = None
         self.has_ended = False
         self.scope = trio.CancelScope()
         self._on_loss = on_loss
@@ -68,7 +70,7 @@ class Registration:
             return True
         return self.fence is None and self.lease is not None and self.lease.lost
 
-    def lose(self, error: TercetError) -> None:
+    def lose(self, error: Exception) -> None:
         """Cancel the block, which then raises ``error``. After the body, this does nothing."""
         if self.error is None and not self.has_ended:
             self.error = error
@@ -123,10 +125,11 @@ class Keys:
         directory = self.directory(registration.address.service)
         fence = registration.fence
         # With ``held``, the row has the lease of that handle, and so ends with its lock at the latest.
-        lease: AbstractAsyncContextManager[Lease]
-        lease = self._leases.use(registration, ttl) if fence is None else nullcontext(fence.lease)
-        directory.owners[registration.row] = registration
+        lease = (
+            self._leases.use(registration, ttl) if fence is None else self._borrow(registration, fence.lease)
+        )
         directory.follow()
+        directory.owners[registration.row] = registration
         try:
             with registration.scope:
                 async with lease as registration.lease:
@@ -141,6 +144,24 @@ class Keys:
             del directory.owners[registration.row]
         if registration.error is not None:
             raise registration.error
+
+    @asynccontextmanager
+    async def _borrow(self, registration: Registration, lease: Lease) -> AsyncIterator[Lease]:
+        """Yield the lease of a ``held``, and end the registration with it, even while no member responds.
+
+        This polls, because the lease may belong to another thread.
+        """
+        clock = self._client.world.clock
+
+        async def wait_for_loss() -> None:
+            # The first wait also lets the takeover report a ``held`` that was lost before it.
+            await clock.sleep((lease.remaining or lease.ttl) + _OWNER_FIRST_SECONDS)
+            while not lease.lost:
+                await clock.sleep(lease.remaining + _OWNER_FIRST_SECONDS)
+            registration.lose(LeaseLost(f"lease {lease.id:x} of the `held` of this instance has ended"))
+
+        async with in_background(wait_for_loss):
+            yield lease
 
     async def _give_up(self, registration: Registration, *, waits: bool) -> None:
         self.directory(registration.address.service).forget(registration.address)

@@ -33,7 +33,7 @@ class _Nursery:
         context.run(start_soon, _run_in, scope, run, name=name)
         return scope
 
-    def cancel(self, runner: trio.CancelScope) -> None:
+    def cancel(self, runner: trio.CancelScope, *, is_urgent: bool) -> None:
         runner.cancel()
 
 
@@ -89,6 +89,9 @@ class TrioLoop:
         if not self._is_flush_due:
             self._is_flush_due = True
             self._flusher.wake()
+
+    def is_cancellation(self, error: BaseException) -> bool:
+        return isinstance(error, trio.Cancelled)
 
     def is_running_here(self) -> bool:
         return trio.lowlevel.in_trio_task()
