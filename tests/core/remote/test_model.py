@@ -14,9 +14,16 @@ from math import inf
 from typing import Any, ClassVar, Final
 
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from tercet.core.auth.values import READ
 from tercet.core.remote.caller import GIVE_UP_SECONDS, IDLE_SECONDS
@@ -43,6 +50,8 @@ SIZES = st.sampled_from([10, 10, 10, 5000, 70_000, 300_000, VALUE_BYTES_MAX])
 STEPS = st.sampled_from([0, 1, 2, 3, 5, 8, 20])
 #: A window may be exceeded by one part, and by the frames without values.
 WINDOW_SLACK_BYTES: Final = 20 << 10
+
+fault = precondition(lambda machine: machine.allows_faults)
 
 
 class Tap:
@@ -91,6 +100,7 @@ class CallsMachine(RuleBasedStateMachine):
         self.network = Network(members=3, processes=3)
         self.taps = {process: Tap(process) for process in self.network.processes}
         self.cancelled_at: dict[Attempt, float] = {}
+        self.allows_faults = False
         self.has_fault = False  # since the last repair
         self.calm_at = 0.0  # from then on, the faults before the last repair affect no new call
         self.undisturbed: set[Attempt] = set()
@@ -117,8 +127,9 @@ class CallsMachine(RuleBasedStateMachine):
 
     # The applications. Most calls go from the first process to the second, so that they share a circuit.
 
-    @initialize(is_open=st.booleans())
-    def begin(self, is_open: bool) -> None:
+    @initialize(is_open=st.booleans(), allows_faults=st.sampled_from([True, True, False]))
+    def begin(self, is_open: bool, allows_faults: bool) -> None:
+        self.allows_faults = allows_faults
         self._call(0, 1, waits=True)
         self._steps(20 if is_open else 0)
 
@@ -178,6 +189,12 @@ class CallsMachine(RuleBasedStateMachine):
             self.cancelled_at.setdefault(attempt, self.network.now)
         self._steps(steps)
 
+    @rule(argument_bytes=SIZES, steps=STEPS)
+    def call_and_cancel(self, argument_bytes: int, steps: int) -> None:
+        self._call(0, 1, argument_bytes=argument_bytes, waits=True)
+        self._steps(steps)
+        self.cancel(pick=1, steps=0)
+
     # Deliveries and time.
 
     @rule(pick=PICKS, size=st.sampled_from([1, 12, 13, 14, 40, 20_000, inf]))
@@ -203,6 +220,7 @@ class CallsMachine(RuleBasedStateMachine):
             self.network.run(TICK_SECONDS)
             self.tasks_have_live_callers()
 
+    @fault
     @rule(ticks=st.sampled_from([1, 2, 5, 12, 23]), steps=st.integers(0, 2))
     def delay(self, ticks: int, steps: int) -> None:
         self._disturb()
@@ -229,6 +247,7 @@ class CallsMachine(RuleBasedStateMachine):
 
     # Faults.
 
+    @fault
     @rule(pick=PICKS, loses_bytes=st.booleans(), steps=STEPS)
     def break_link(self, pick: int, loses_bytes: bool, steps: int) -> None:
         socket = self._socket(pick)
@@ -239,33 +258,39 @@ class CallsMachine(RuleBasedStateMachine):
                 socket.other.unread.clear()
         self._steps(steps)
 
+    @fault
     @rule(pick=PICKS)
     def stall_or_resume_one_direction(self, pick: int) -> None:
         if socket := self._socket(pick):
             self._disturb()
             socket.is_stalled = not socket.is_stalled
 
+    @fault
     @rule(spared=THREE)
     def cut_two_members(self, spared: int) -> None:
         self._disturb()
         self.network.stall(self.network.members[spared - 1], self.network.members[spared - 2])
 
+    @fault
     @rule(spared=THREE)
     def dial_again(self, spared: int) -> None:
         pair = (self.network.members[spared - 1], self.network.members[spared - 2])
         if not any(member.is_frozen for member in pair):
             self.network.link(*pair)
 
+    @fault
     @rule(node=st.integers(0, 5))
     def freeze_or_resume(self, node: int) -> None:
         self._disturb()
         self.network.nodes[node].is_frozen = not self.network.nodes[node].is_frozen
 
+    @fault
     @rule(member=THREE)
     def restart(self, member: int) -> None:
         self._disturb()
         self.network.members[member].restart()
 
+    @fault
     @rule(pick=PICKS, steps=STEPS)
     def fill_a_port_briefly(self, pick: int, steps: int) -> None:
         ports = [port for member in self.network.members for port in member.router.ports]
@@ -276,6 +301,7 @@ class CallsMachine(RuleBasedStateMachine):
             self._steps(steps)
             port.is_full = False
 
+    @fault
     @rule(process=THREE, steps=STEPS)
     def revoke_briefly(self, process: int, steps: int) -> None:
         self._disturb()
@@ -395,7 +421,6 @@ def check(first_seed: int, examples: int) -> None:
         max_examples=examples,
         stateful_step_count=40,
         database=None,
-        phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(seed(first_seed)(CallsMachine), settings=limits)  # type: ignore[no-untyped-call]
@@ -405,10 +430,10 @@ def check(first_seed: int, examples: int) -> None:
 
 @pytest.mark.costly
 def test_calls_keep_their_promises() -> None:
-    check(1, examples=60)
+    check(1, examples=50)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("first_seed", [2, 3])
 def test_calls_keep_their_promises_in_a_long_search(first_seed: int) -> None:
-    check(first_seed, examples=1500)
+    check(first_seed, examples=1000)

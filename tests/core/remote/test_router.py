@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 
+from tercet.core.auth.store import AuthStore
 from tercet.core.remote import router as router_module
 from tercet.core.remote.frames import Outcome
 from tercet.core.remote.packets import (
@@ -125,6 +128,7 @@ def test_name_that_no_class_has_ends_the_link(ports: Ports, service: str) -> Non
 @pytest.mark.parametrize("token", ["ann", "expired"])
 def test_endpoint_without_a_circuit_may_send_only_small_packets(ports: Ports, token: str) -> None:
     ports.send(ports.stranger, packet(OPEN, CIRCUIT, Open(CALLEE, SERVICE, token)))
+    assert ports.stranger.is_stranger
     ports.send(ports.stranger, raw_packet(ALIVE, 0, bytes(CONTROL_BYTES_MAX - HEADER_BYTES)))
     with pytest.raises(ProtocolError, match="the limit is 16,384"):
         ports.send(ports.stranger, HEADER.pack(CONTROL_BYTES_MAX + 1, TO_CALLEE, CIRCUIT))
@@ -140,6 +144,7 @@ def test_refused_callee_may_send_only_small_packets(ports: Ports) -> None:
 @pytest.mark.parametrize("size", [0, HEADER_BYTES - 1, PACKET_BYTES_MAX + 1])
 def test_packet_of_an_impossible_size_ends_the_link(ports: Ports, size: int) -> None:
     ports.open()
+    assert not any(port.is_stranger for port in (ports.caller, ports.callee, ports.member))
     largest = raw_packet(TO_CALLEE, CIRCUIT, bytes(PACKET_BYTES_MAX - HEADER_BYTES))
     assert ports.send(ports.caller, largest) == {ports.callee: [TO_CALLEE]}
     with pytest.raises(ProtocolError, match="the limit is 262,144"):
@@ -176,6 +181,22 @@ def test_member_remembers_a_limited_number_of_searches_of_others(
     assert list(ports.router.paths) == [CIRCUIT]
     ports.send(ports.member, packet(OPEN, 20, Open(404, SERVICE, hops=1)))
     assert list(ports.router.paths) == [CIRCUIT, 20]
+
+
+def test_member_keeps_one_token_for_all_circuits_of_a_link() -> None:
+    """Without authentication, nothing rejects a long one."""
+    auth = AuthStore()
+    router = Router(lambda: auth, lambda token, common_name: "")
+    port = router.add_endpoint(1, "")
+    tracemalloc.start()
+    try:
+        for circuit in range(100):
+            router.receive(port, packet(OPEN, circuit, Open(CALLEE, SERVICE, "x" * 16_000)))
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(router.paths) == 100
+    assert kept_bytes < 200_000
 
 
 def test_repeated_leave_costs_nothing(ports: Ports) -> None:
