@@ -62,6 +62,7 @@ class Port(Link):
     Attributes:
         member: The other member; 0 if the link is that of an endpoint.
         endpoint: Its ID; 0 if the link is that of a member.
+        token: The one that its endpoint has sent last.
         is_full: The driver has no memory for further packets to it. A path that needs one is closed.
     """
 
@@ -70,18 +71,23 @@ class Port(Link):
         self.member = member
         self.endpoint = endpoint
         self.common_name = common_name
+        self.token = ""
         self.is_full = False
         self.paths: dict[int, _Path] = {}
         if not member:
             self.packet_bytes_max = CONTROL_BYTES_MAX  # a stranger must not make this member buffer more
+
+    @property
+    def is_stranger(self) -> bool:
+        """Whether it is the port of an endpoint that has not had a circuit, and so may have no user."""
+        return self.packet_bytes_max == CONTROL_BYTES_MAX
 
 
 @dataclass(slots=True)
 class _Credentials:
     """Those of one end of a path. Like a gRPC stream, a circuit outlives its token."""
 
-    token: str
-    user: str = ""
+    user: str = ""  # "" until a check has needed it
 
 
 @dataclass(slots=True, eq=False)
@@ -312,7 +318,8 @@ class Router:
         path = _Path(circuit, replace(request, token="", hops=0), port)
         self.paths[circuit] = self._searches[circuit] = port.paths[circuit] = path
         if not port.member:
-            path.caller_credentials = _Credentials(request.token)
+            port.token = request.token
+            path.caller_credentials = _Credentials()
             path.request = replace(path.request, may_read=True)
             if len(port.paths) > CIRCUITS_MAX:
                 self._close(path, f"this process already has {CIRCUITS_MAX:,} circuits")
@@ -330,7 +337,8 @@ class Router:
         path.callee = port
         port.paths[circuit] = path
         if not port.member:
-            path.callee_credentials = _Credentials(accept.token)
+            port.token = accept.token
+            path.callee_credentials = _Credentials()
             self._check_callee(path, path.callee_credentials)
         if circuit in self.paths:
             port.packet_bytes_max = path.caller.packet_bytes_max = PACKET_BYTES_MAX
@@ -403,7 +411,7 @@ class Router:
         if not auth.enabled:
             return None
         if not credentials.user:
-            user = self._identify(credentials.token, port.common_name)
+            user = self._identify(port.token, port.common_name)
             if not user:
                 return Cause.LOST if user is None else Cause.UNAUTHENTICATED
             credentials.user = user

@@ -28,6 +28,7 @@ _SEARCHES: Final = {
     "mirrors": ("bench.mirrors:main", "Measure many mirrors when idle, in an overload and in a failover."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),
+    "fuzz-calls": ("fuzz.calls:fuzz_calls_command", "Change the packets of calls, without a network."),
     "fuzz-cost": ("fuzz.cost:fuzz_cost_command", "Search for requests that stall a member."),
     "zoo": ("zoo.commands:zoo", "Find, shrink and replay each planted bug, with hints."),
     "campaign-zoo": ("zoo.campaign_search:main", "Time the default campaign on planted bugs, without hints."),

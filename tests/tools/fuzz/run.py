@@ -1,9 +1,9 @@
 """Send byte streams to members concurrently while well-behaved clients work, then check the final state.
 
-A stream passes if the member's response, if any, consists of complete HTTP/2 frames, complete peer frames or
-HTTP/1.1, and the member closes the connection after the sender has closed its side. One witness client per
-member writes and reads throughout. None of its requests may fail, and all its acknowledged writes must be
-present at the end.
+A stream passes if the member's response, if any, consists of complete HTTP/2 frames, peer frames or packets
+of calls, or is HTTP/1.1. The member must close the connection after the sender has closed its side. One
+witness client per member writes and reads throughout. None of its requests may fail, and all its acknowledged
+writes must be present at the end.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.core.remote import packets
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
@@ -89,6 +90,13 @@ def _has_whole_frames(data: bytes, *, header_bytes: int, length_bytes: int, payl
     return offset == len(data)
 
 
+def _has_whole_packets(data: bytes) -> bool:
+    try:
+        return sum(map(len, packets.Link([]).split(data))) == len(data)
+    except packets.ProtocolError:
+        return False
+
+
 def is_well_formed(port: str, sent: bytes, received: bytes) -> bool:
     """Return whether a cleanly ended response is well-formed: complete frames, or HTTP/1.1."""
     if not received or received.startswith(b"HTTP/1.1 "):
@@ -97,6 +105,8 @@ def is_well_formed(port: str, sent: bytes, received: bytes) -> bool:
         return sent.startswith(MAGIC) and _has_whole_frames(
             received, header_bytes=8, length_bytes=4, payload_max=FRAME_BYTES_MAX
         )
+    if sent.startswith(packets.MAGIC):
+        return _has_whole_packets(received)
     is_http2 = sent.startswith(b"PRI * HTTP/2.0")
     return is_http2 and _has_whole_frames(received, header_bytes=9, length_bytes=3, payload_max=1 << 24)
 
@@ -133,7 +143,7 @@ class _Sender:
 
     def _check_and_count(self, stream: ByteStream, response: bytes, ended_by: str) -> None:
         """Record a malformed response or a leaked secret as a finding, and add the stream to the totals."""
-        sent = b"".join(stream.chunks)
+        sent = stream.greeting + b"".join(stream.chunks)
         # Only a response that the member has ended itself must be complete.
         if ended_by == "member" and not is_well_formed(stream.port, sent, response):
             self._totals.add_finding(
@@ -157,6 +167,8 @@ class _Sender:
         with trio.socket.socket() as sock:
             await sock.connect(address)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if stream.greeting and await _send(sock, [stream.greeting]):
+                received.append(await sock.recv(65536))
             async with trio.open_nursery() as nursery:
                 ended = trio.Event()
                 nursery.start_soon(_receive, sock, received, ended)
@@ -293,7 +305,7 @@ async def fuzz(
     endpoints: Sequence[Endpoint],
     *,
     seed: int,
-    numbers: range,
+    numbers: Sequence[int],
     jobs: int,
     totals: FuzzTotals,
     progress: Callable[[int], None],

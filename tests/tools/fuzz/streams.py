@@ -14,6 +14,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from .call_packets import calls_stream
 from .http import http1_stream
 from .http2 import http2_stream
 from .peer import PeerTarget, peer_stream
@@ -35,11 +36,12 @@ class ByteStream(msgspec.Struct, frozen=True, kw_only=True):
     kind: str  # the generator, e.g. "http2/flip"
     chunks: tuple[bytes, ...]  # one write each
     ending: Ending
+    greeting: bytes = b""  # precedes the chunks, which wait for its response
 
     @property
     def size(self) -> int:
         """The total number of bytes."""
-        return sum(map(len, self.chunks))
+        return len(self.greeting) + sum(map(len, self.chunks))
 
 
 def _random_bytes(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes]:
@@ -48,6 +50,8 @@ def _random_bytes(rng: random.Random, identity: FuzzIdentity) -> tuple[str, byte
 
 #: The generators of streams for a client port, with their weights.
 _CLIENT_WEIGHTS: Final = {_random_bytes: 1, http2_stream: 6, http1_stream: 5}
+#: The fraction of the streams for a client port that are links for calls instead.
+_CALLS: Final = 0.15
 
 
 def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
@@ -70,8 +74,11 @@ def stream_of(
     rng = random.Random(f"{seed}/stream/{number}")
     member = rng.randrange(max(1, len(targets)))
     port: Port = "peer" if targets and rng.random() < 0.3 else "client"
+    greeting = b""
     if port == "peer":
         kind, data = peer_stream(rng, targets[member])
+    elif rng.random() < _CALLS:
+        kind, greeting, data = calls_stream(rng, identity)
     else:
         (generate,) = rng.choices(list(_CLIENT_WEIGHTS), weights=list(_CLIENT_WEIGHTS.values()))
         kind, data = generate(rng, identity)
@@ -83,4 +90,5 @@ def stream_of(
         kind=f"{port}/{kind}",
         chunks=_chunks(rng, data),
         ending=ending,
+        greeting=greeting,
     )

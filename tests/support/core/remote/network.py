@@ -197,15 +197,15 @@ class Process(Node):
         shared = self.endpoint.shared
         while shared.cancelled or shared.changed or shared.ready or shared.dirty or shared.unsent:
             while shared.cancelled:
-                self._on_cancelled(shared.cancelled.pop().runner)
+                self.cancel_task(shared.cancelled.pop())
             while shared.changed:
                 changed = shared.changed.pop()
-                if isinstance(changed, Call):
+                if isinstance(changed, Call) and changed.route is not None:
                     self._on_call_changed(changed.route)
-                elif isinstance(changed, Task):
+                elif isinstance(changed, Task) and changed.runner is not None:
                     self._run(changed.runner)
             while task := self.endpoint.next_task():
-                self._start(task)
+                self.start_task(task)
             for link, data in self.endpoint.flush(self.network.now):
                 self.on_write(link, data)
                 self.write(link, data)
@@ -274,7 +274,8 @@ class Process(Node):
         attempt.waits = attempt.is_shielded = False
         self._run(attempt)
 
-    def _start(self, task: Task) -> None:
+    def start_task(self, task: Task) -> None:
+        """Check a call that has arrived, and begin its method."""
         if task.instance != INSTANCE or not task.circuit.may_start(task, self.network.now):
             task.circuit.end(task, Outcome.ABSENT)
             return
@@ -290,9 +291,9 @@ class Process(Node):
             task.circuit.begin_stream(task)
         self._run(attempt)
 
-    def _on_cancelled(self, attempt: Attempt) -> None:
-        attempt.is_task_cancelled = True
-        self._run(attempt)
+    def cancel_task(self, task: Task) -> None:
+        task.runner.is_task_cancelled = True
+        self._run(task.runner)
 
     def _run(self, attempt: Attempt) -> None:
         """Run a method until it has to wait."""
@@ -329,13 +330,15 @@ def _connect(node: Node, link: Link, other_node: Node, other_link: Link) -> Sock
 class Network:
     """Linked members, and processes that are attached to them in turn. Each user may call and serve."""
 
-    def __init__(self, *, members: int = 2, processes: int = 2) -> None:
+    def __init__(
+        self, *, members: int = 2, processes: int = 2, process_type: type[Process] = Process
+    ) -> None:
         self.now = 0.0
         self.attempts: list[Attempt] = []  # by their labels
         names = [f"p{number}" for number in range(processes)]
         self.users = Users(SERVICE, *names)
         self.members = [Member(self, member_id) for member_id in range(1, members + 1)]
-        self.processes = [Process(self, name) for name in names]
+        self.processes = [process_type(self, name) for name in names]
         self.nodes: list[Node] = [*self.members, *self.processes]
         for member, other in combinations(self.members, 2):
             self.link(member, other)
