@@ -92,6 +92,8 @@ class Caller(Circuit):
         is_open: The first ping has arrived.
         is_retired: It takes no new call, and ends with its last one.
         queue: The calls that wait for the first ping, or for room.
+        next_member: The second member on its path; 0 if it has only one.
+        last_number: That of the latest call that has left the queue. They count from 1.
     """
 
     KIND = TO_CALLEE
@@ -105,6 +107,7 @@ class Caller(Circuit):
         self.is_open = False
         self.is_retired = False
         self.queue: OrderedDict[Call, None] = OrderedDict()
+        self.next_member = 0
         self.fresh_until = inf
         self._created_at = now
         self._open_again_at = now + TICK_SECONDS
@@ -112,7 +115,7 @@ class Caller(Circuit):
         self._progress_at = -inf  # when the queue or the backlog has last moved
         self._idle_seconds = 0.0
         self._calls: dict[int, Call] = {}  # those that have left the queue, by number
-        self._last_number = 0
+        self.last_number = 0
         self._argument_bytes = 0
         self._signatures: dict[bytes, int] = {}
         self._cancelled: dict[Call, float] = {}  # each with the end of its wait
@@ -136,7 +139,7 @@ class Caller(Circuit):
         if signature is None:
             signature = self._signatures[call.signature] = len(self._signatures)
             self._send_value(Describe(call.signature))
-        self._last_number = call.number = self._last_number + 1
+        self.last_number = call.number = self.last_number + 1
         self._calls[call.number] = call
         call.packet = self._sent_packets
         call.reserved_bytes = len(call.arguments)
@@ -162,7 +165,7 @@ class Caller(Circuit):
 
     def _discard_start_of(self, call: Call) -> bool:
         # A call leaves the queue only while the backlog is empty, so only the latest one can be in it.
-        if not self._backlog or call.number != self._last_number or type(self._backlog[-1]) is not Start:
+        if not self._backlog or call.number != self.last_number or type(self._backlog[-1]) is not Start:
             return False
         self.backlog_bytes -= len(self._backlog.pop().value) + FRAME_BYTES
         if not self._backlog and self._sent_of_first:

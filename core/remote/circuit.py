@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 
@@ -227,8 +227,8 @@ class Circuit:
 
     def _joined(self, rest: bytes) -> bytes:
         """Return the value that consists of the received parts and ``rest``, without another copy."""
-        value: Any = self._parts  # its readers need only a buffer
+        value = self._parts
         value += rest
         self._parts = bytearray()
         self._parts_bytes = 0
-        return value
+        return cast("bytes", value)  # its readers need only a buffer

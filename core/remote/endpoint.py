@@ -36,6 +36,7 @@ from .packets import (
     endpoint_id,
     packet,
 )
+from .shortcuts import SHORTCUT_CALLS, Shortcuts
 
 
 class Endpoint:
@@ -55,6 +56,7 @@ class Endpoint:
         self.id = endpoint_id(secret)
         self.shared = Shared()
         self.link: Link | None = None
+        self.shortcuts = Shortcuts()
         self.needs_token = False
         self._token = token
         self._secret = secret
@@ -76,7 +78,7 @@ class Endpoint:
                 return circuit
             circuit.retire()
         circuit_id = endpoint_id(b"%d/" % next(self._circuit_numbers) + self._secret)
-        link = self._loopback if callee == self.id else self.link
+        link = self._loopback if callee == self.id else self.shortcuts.link_to(callee) or self.link
         circuit = Caller(self.shared, link, circuit_id, service, callee, now)
         self._callers[circuit_id] = self._newest_callers[callee, service] = circuit
         self._send_open(circuit)
@@ -122,6 +124,13 @@ class Endpoint:
                 self._send_open(circuit)
         return self.link
 
+    def add_shortcut(self, member: int) -> Link:
+        """Return the state of a link to one of ``shortcuts.wanted``."""
+        link = Link(self.shared.unsent)
+        self._links.append(link)
+        self.shortcuts.add(member, link)
+        return link
+
     def _retire_link(self) -> None:
         for circuit in self._callers.values():
             if circuit.link is self.link:
@@ -132,6 +141,7 @@ class Endpoint:
         """End the circuits on a link whose connection has ended. A repeat does nothing."""
         if link is self.link:
             self.link = None
+        self.shortcuts.discard(link)
         if link in self._links:
             self._links.remove(link)
         for caller in [circuit for circuit in self._callers.values() if circuit.link is link]:
@@ -169,7 +179,7 @@ class Endpoint:
         """Handle bytes from a link. After a ``ProtocolError``, close its connection."""
         for received in link.split(data):
             _, kind, circuit_id = HEADER.unpack_from(received)
-            if kind in (TO_CALLER, RESET, RETIRE):
+            if kind in (TO_CALLER, RESET, RETIRE, ACCEPT):
                 caller = self._callers.get(circuit_id)
                 if caller is not None and caller.link is link:
                     self._to_caller(caller, kind, received, now)
@@ -181,6 +191,8 @@ class Endpoint:
                 self._accept(link, circuit_id, body_of(received, Open), now)
             elif kind == LEAVE and link is self.link:
                 self._retire_link()
+            elif kind == LEAVE:
+                self.shortcuts.discard(link)
 
     def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
         try:
@@ -188,6 +200,8 @@ class Endpoint:
                 circuit.receive(data, now)
             elif kind == RETIRE:
                 circuit.retire()
+            elif kind == ACCEPT:
+                circuit.next_member = body_of(data, Accept).next_member
             else:
                 close = self._read_close(data)
                 self._forget_caller(circuit)
@@ -248,16 +262,24 @@ class Endpoint:
             if reason := caller.tick(now, self._patience):
                 self._close_caller(caller, reason)
             elif caller.is_time_to_open_again(now):
-                self._send_open(caller)
+                if self.shortcuts.abandon(caller.callee, caller.link):
+                    self._close_caller(caller, "its process does not respond")
+                else:
+                    self._send_open(caller)
+            elif self._wants_shortcut(caller) and self.shortcuts.adopt(caller.callee, caller.next_member):
+                caller.retire()
         for callee in list(self._callees.values()):
             if reason := callee.tick(now):
                 self._close_callee(callee, reason)
-        ended = [link for link in self._links if not link.tick(TICK_SECONDS) or self._is_unused(link)]
+        used = {circuit.link for circuit in (*self._callers.values(), *self._callees.values())}
+        needed = {self.link, *used, *self.shortcuts.tick(used)}
+        ended = [link for link in self._links if link not in needed or not link.tick(TICK_SECONDS)]
         for link in ended:
             self.remove_link(link, "the member of this process was silent")
         return ended
 
-    def _is_unused(self, link: Link) -> bool:
-        if link is self.link:
-            return False
-        return all(circuit.link is not link for circuit in (*self._callers.values(), *self._callees.values()))
+    @staticmethod
+    def _wants_shortcut(circuit: Caller) -> bool:
+        # A queued call may be past its deadline, and would then fail instead of moving.
+        is_movable = not circuit.is_retired and not circuit.queue
+        return is_movable and bool(circuit.next_member) and circuit.last_number >= SHORTCUT_CALLS

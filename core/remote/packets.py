@@ -36,7 +36,7 @@ WELCOME: Final = 1
 ALIVE: Final = 2  # keeps an idle link open
 LEAVE: Final = 3  # between a member and an endpoint: open no further circuit on this link
 OPEN: Final = 4  # toward the callee, with ``Open``
-ACCEPT: Final = 5  # toward the caller's member, with ``Accept``; it fixes the path
+ACCEPT: Final = 5  # toward the caller, with ``Accept``; it fixes the path
 TO_CALLEE: Final = 6  # with frames
 TO_CALLER: Final = 7
 HANG_UP: Final = 8  # toward the callee, with ``Close``
@@ -83,6 +83,7 @@ class Accept(_Body, frozen=True):
 
     service: str  # that of the ``Open``
     token: str = ""
+    next_member: int = 0  # on the path, after the one that passes this on; 0 if there is none
 
 
 class Cause(IntEnum):

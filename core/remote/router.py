@@ -342,8 +342,7 @@ class Router:
             self._check_callee(path, path.callee_credentials)
         if circuit in self.paths:
             port.packet_bytes_max = path.caller.packet_bytes_max = PACKET_BYTES_MAX
-            if path.caller.member:
-                path.caller.send(packet(ACCEPT, circuit, Accept(accept.service)))
+            path.caller.send(packet(ACCEPT, circuit, Accept(accept.service, next_member=port.member)))
             if not path.request.may_read:  # the permission may have been lost since ``Open`` was passed on
                 port.send(packet(REDACT, circuit))
 

@@ -121,10 +121,10 @@ class _SocketLink:
         self._pending: deque[memoryview] = deque()
         self._link: Link | None = None  # None before ``open`` and after ``close``
 
-    def open(self) -> None:
+    def open(self, shortcut_to: int) -> None:
         """Give the link to the endpoint."""
         self._loop.add_reader(self._descriptor, self._read)
-        self._link = self._driver.add_link(self, self._on_retired)
+        self._link = self._driver.add_link(self, self._on_retired, shortcut_to)
         self._read()  # TLS may have decrypted more than the greeting
 
     def _read(self) -> None:
@@ -189,16 +189,16 @@ class _CrossingLink:
         self._pipe = pipe
         self._link: Link
 
-    async def run(self, on_retired: Callable[[], object]) -> None:
+    async def run(self, on_retired: Callable[[], object], shortcut_to: int) -> None:
         """On Trio: pass on what arrives, until the pipe is closed."""
-        self._loop.from_client(partial(self._open, on_retired))
+        self._loop.from_client(partial(self._open, on_retired, shortcut_to))
         try:
             await self._pipe.run(lambda data: self._loop.from_client(partial(self._on_data, data)))
         finally:
             self._loop.from_client(lambda: self._driver.remove_link(self._link))
 
-    def _open(self, on_retired: Callable[[], object]) -> None:
-        self._link = self._driver.add_link(self, on_retired)
+    def _open(self, on_retired: Callable[[], object], shortcut_to: int) -> None:
+        self._link = self._driver.add_link(self, on_retired, shortcut_to)
 
     def _on_data(self, data: bytes) -> None:
         self._driver.on_data(self._link, data)
@@ -255,17 +255,17 @@ class AsyncioLoop:
             self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
             self._driver.tick()
 
-    async def run_link(self, pipe: Pipe, retired: trio.Event) -> None:
+    async def run_link(self, pipe: Pipe, retired: trio.Event, shortcut_to: int) -> None:
         """As in ``Loop``."""
         on_retired = partial(self._bridge.on_trio, retired.set)
         connection = detached(pipe.connection) if isinstance(pipe, ConnectionPipe) else None
         if connection is None:
-            await _CrossingLink(self, self._bridge, self._driver, pipe).run(on_retired)
+            await _CrossingLink(self, self._bridge, self._driver, pipe).run(on_retired, shortcut_to)
             return
         closed = trio.Event()
         on_closed = partial(self._bridge.on_trio, closed.set)
         link = _SocketLink(self._loop, self._driver, connection, on_retired, on_closed)
-        self.from_client(link.open)
+        self.from_client(partial(link.open, shortcut_to))
         try:
             await closed.wait()
         finally:

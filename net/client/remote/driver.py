@@ -6,6 +6,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from trio.lowlevel import enable_ki_protection
@@ -75,9 +76,12 @@ class Driver:
 
     # What the loop calls.
 
-    def add_link(self, writer: Writer, on_retired: Callable[[], object]) -> Link:
-        """Open circuits on a new link from now on."""
-        link = self._newest_link = self.endpoint.add_link()
+    def add_link(self, writer: Writer, on_retired: Callable[[], object], shortcut_to: int) -> Link:
+        """Open circuits on a new link from now on. ``shortcut_to`` is a member, or 0 for the main link."""
+        if shortcut_to:
+            link = self.endpoint.add_shortcut(shortcut_to)
+        else:
+            link = self._newest_link = self.endpoint.add_link()
         self._wires[link] = _Wire(writer, on_retired)
         self.flush()
         return link
@@ -111,6 +115,10 @@ class Driver:
         self._before_tick()
         for link in self.endpoint.tick(self.now()):
             self.remove_link(link)
+        while self.endpoint.shortcuts.wanted:
+            member_id = self.endpoint.shortcuts.wanted.pop()
+            if self.attachment.claim_shortcut(member_id):
+                self.loop.start_on_client(partial(self.attachment.run_shortcut, member_id))
         self.flush()
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ class Writer(Protocol):
 class Driven(Protocol):
     """The part of ``Driver`` that its loop calls."""
 
-    def add_link(self, writer: Writer, on_retired: Callable[[], object]) -> Link: ...
+    def add_link(self, writer: Writer, on_retired: Callable[[], object], shortcut_to: int) -> Link: ...
 
     def on_data(self, link: Link, data: bytes) -> None: ...
 
@@ -59,7 +59,7 @@ class Loop(Protocol):
         Both end when the client is closed, which calls ``driver.close``.
         """
 
-    async def run_link(self, pipe: Pipe, retired: trio.Event) -> None:
+    async def run_link(self, pipe: Pipe, retired: trio.Event, shortcut_to: int) -> None:
         """On the client's loop: see ``attachment.RunLink``."""
 
     def flush_soon(self) -> None:

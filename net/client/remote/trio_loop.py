@@ -78,8 +78,8 @@ class TrioLoop:
             self._driver.close()
 
     @enable_ki_protection
-    async def run_link(self, pipe: Pipe, retired: trio.Event) -> None:
-        link = self._driver.add_link(pipe, retired.set)
+    async def run_link(self, pipe: Pipe, retired: trio.Event, shortcut_to: int) -> None:
+        link = self._driver.add_link(pipe, retired.set, shortcut_to)
         try:
             await pipe.run(partial(self._driver.on_data, link))
         finally:

@@ -62,7 +62,7 @@ class Ports:
 
     def open(self) -> None:
         assert self.send(self.caller, OPENING) == {self.callee: [OPEN]}
-        assert self.send(self.callee, ACCEPTANCE) == {}
+        assert self.send(self.callee, ACCEPTANCE) == {self.caller: [ACCEPT]}
 
 
 @pytest.fixture
