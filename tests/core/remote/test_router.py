@@ -95,7 +95,7 @@ def test_port_that_is_not_on_a_path_cannot_affect_it(ports: Ports, kind: int, is
     ports.send(ports.caller, OPENING)
     if not is_accepted:
         assert ports.send(ports.stranger, forged) == {}
-    assert ports.send(ports.callee, ACCEPTANCE) == {}
+    assert ports.send(ports.callee, ACCEPTANCE) == {ports.caller: [ACCEPT]}
     assert ports.send(ports.stranger, forged) == ports.send(ports.member, forged) == {}
     assert ports.send(ports.callee, packet(TO_CALLER, CIRCUIT)) == {ports.caller: [TO_CALLER]}
 
