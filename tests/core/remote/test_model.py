@@ -189,11 +189,12 @@ class CallsMachine(RuleBasedStateMachine):
             self.cancelled_at.setdefault(attempt, self.network.now)
         self._steps(steps)
 
-    @rule(argument_bytes=SIZES, steps=STEPS)
-    def call_and_cancel(self, argument_bytes: int, steps: int) -> None:
+    @rule(argument_bytes=st.sampled_from([10, 300_000, VALUE_BYTES_MAX]), steps=STEPS)
+    def cancel_and_call_again(self, argument_bytes: int, steps: int) -> None:
         self._call(0, 1, argument_bytes=argument_bytes, waits=True)
         self._steps(steps)
         self.cancel(pick=1, steps=0)
+        self._call(0, 1)
 
     # Deliveries and time.
 
@@ -430,7 +431,7 @@ def check(first_seed: int, examples: int) -> None:
 
 @pytest.mark.costly
 def test_calls_keep_their_promises() -> None:
-    check(1, examples=50)
+    check(1, examples=100)
 
 
 @pytest.mark.nightly
