@@ -12,11 +12,13 @@ from .method import service_of
 
 
 def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str = "") -> Any:
-    """Declare a read-only ``Table[str, int]`` with the fencing token of each served key of a class.
+    """Declare a read-only ``Table[str, int]`` with the token of each served key of a class.
 
-    The token is ``held.revision`` of the newest ``Client.serve`` of that key. The leader writes the table, so
-    it trails the keys: usually by one log entry, and by one more for each 256 keys that change together. A
-    command that needs the present owner takes ``held``. The keys of a dead process go when its lease expires.
+    The token is the revision at which the newest ``Client.serve`` has taken the key. That is the block's
+    ``held.revision``, unless ``serve`` was given a ``held``. A dead process's keys go when its lease expires.
+
+    The leader writes the table, so it trails the keys: by one log entry, and by one more for each 256 changes
+    that are waiting. A command that only the present instance may call therefore needs ``held``.
 
     Whoever may read the table through the state machine sees these keys, without any permission on
     ``tercet/serve/``.

@@ -92,7 +92,7 @@ class PresenceFeed:
             self._revision = cursor.revision
             self._position = 0
 
-        tokens = {key: self._token_of(store, key) for key in self._read_changes(store)}
+        tokens = {key: self._token_of(store, key) for key in dict.fromkeys(self._read_changes(store))}
         if cursor.is_reconciling:
             cursor, keys = self._next_keys_to_compare(store, items, cursor)
             for key in keys:

@@ -60,6 +60,7 @@ class Harness:
         """Load the rows from the backend, check that they equal those in memory, and start a new term."""
         old, self.member = self.member, Machine()
         self.member.applied_index, self.member.applied_term = old.applied_index, old.applied_term + 1
+        self.member.store = old.store
         for key, value in sorted(self.backend.items()):
             self.member.custom.load(key, value)
         assert self.member.custom.groups == old.custom.groups
@@ -72,6 +73,8 @@ class Harness:
         time = Time(self.time, self.evaluator.time.shift)
         key_cutoff = -inf if self.restarts_daily else self.time - RETENTION_SECONDS
         batch = Batch(time, 0.0, self.room, requests, activations or [], key_cutoff, self.quota_bytes)
+        batch.revision = self.member.revision
+        batch.presence = self.evaluator.presence.read_updates(self.member.store)
         job, outcome = self.evaluator.evaluate(batch), None
         with suppress(StopIteration), localcontext():
             while True:
