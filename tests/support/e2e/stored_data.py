@@ -2,9 +2,9 @@
 
 This adds a backup to ``tests/e2e/stored_data``. If the commit has the current data format, it also adds a
 data directory, an export, a history, and the samples of ``stored_controls``, ``stored_gaps``,
-``stored_nodes`` and ``stored_raise``. Each name has the format version and the commit, and no file is ever
-replaced. A second argument is the interpreter in which that commit is already installed, with the extra
-``testing``.
+``stored_nodes``, ``stored_presence`` and ``stored_raise``. Each name has the format version and the commit,
+and no file is ever replaced. A second argument is the interpreter in which that commit is already installed,
+with the extra ``testing``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import cbor2
 import tercet
 from tercet.core.data_format import DATA_FORMAT
 
-from . import shop, stored_controls, stored_gaps, stored_names, stored_nodes, stored_raise
+from . import shop, stored_controls, stored_gaps, stored_names, stored_nodes, stored_presence, stored_raise
 from .builds import install_build
 from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
 from .samples import Samples, data_format_of, use_peers
@@ -108,6 +108,7 @@ def save(commit: str, python: Path, directory: Path) -> None:
         stored_gaps.save(samples, directory / "gaps")
         stored_names.save(samples, directory / "names")
         stored_nodes.save(samples, directory / "nodes")
+        stored_presence.save(samples, directory / "presence")
         stored_raise.save(samples, directory / "raised")
         _save_history(samples)
     samples.store()
