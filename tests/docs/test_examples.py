@@ -24,7 +24,7 @@ EXAMPLES = ROOT / "examples"
 PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
 BOOKING = EXAMPLES / "booking.md"
 #: Each starts its own cluster, and its commands share one shell.
-GUIDES = [BOOKING, EXAMPLES / "monitor.md", EXAMPLES / "flags.md", EXAMPLES / "chat.md"]
+GUIDES = [BOOKING, *(EXAMPLES / f"{name}.md" for name in ("monitor", "flags", "chat", "fleet"))]
 
 
 @pytest.fixture(scope="module")
@@ -103,6 +103,36 @@ def test_default_search_finds_a_probe_that_writes_without_held(faults: str, tmp_
     shutil.copy(EXAMPLES / "monitor.py", tmp_path)
     plan = re.findall(r"--tercet-replay '(.*?)'", report)[-1]
     assert "1 passed" in run_pytest(tmp_path, "-k", "in_order", "--tercet-replay", plan)
+
+
+def copy_fleet(directory: Path, *, is_fenced: bool) -> None:
+    """Copy the control plane, with a full search in place of its few seeds."""
+    shutil.copytree(EXAMPLES / "devices", directory / "devices", dirs_exist_ok=True)
+    source = (EXAMPLES / "fleet.py").read_text()
+    tests = (EXAMPLES / "test_fleet.py").read_text()
+    assert source.count("hello.generation, held=held") == tests.count(", seeds=3") == 1
+    if not is_fenced:
+        source = source.replace("hello.generation, held=held", "hello.generation, held=tercet.UNFENCED")
+    (directory / "fleet.py").write_text(source)
+    (directory / "test_fleet.py").write_text(tests.replace(", seeds=3", ""))
+    (directory / "conftest.py").write_text(WITHOUT_SHRINKING)
+
+
+def test_late_write_of_a_former_session_harms_the_fleet_only_without_held(tmp_path: Path) -> None:
+    arguments = ("-k", "converges", "--tercet-replay", "0,slow-sender@0+9000:east=9000~send15:east/n1")
+    copy_fleet(tmp_path, is_fenced=False)
+    report = run_pytest(tmp_path, *arguments)
+    assert "AssertionError: a former session" in report, report
+    copy_fleet(tmp_path, is_fenced=True)
+    assert "1 passed" in run_pytest(tmp_path, *arguments)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_default_search_fails_the_fleet_only_without_held(is_fenced: bool, tmp_path: Path) -> None:
+    copy_fleet(tmp_path, is_fenced=is_fenced)
+    report = run_pytest(tmp_path, "-k", "converges")
+    assert ("1 passed" if is_fenced else "AssertionError: a former session") in report, report
 
 
 def test_flags_have_fewer_than_150_lines() -> None:

@@ -1,0 +1,1 @@
+"""The agents of ``fleet.py``, and their protocol. Nothing here uses Tercet."""
