@@ -84,6 +84,7 @@ nav:
       - Spread work: spread.md
       - Mirrors: mirrors.md
       - Calls between processes: calls.md
+      - Presence: presence.md
       - Embed a member: embed.md
       - Client: client.md
       - Examples:
@@ -91,6 +92,7 @@ nav:
           - An uptime monitor that runs its own cluster: examples/monitor.md
           - A booking service, from test to restore: examples/booking.md
           - Feature flags: examples/flags.md
+          - Control plane for agents: examples/fleet.md
           - A chat with WebSockets: examples/chat.md
           - Exclusive backup: examples/backup.md
           - Queue without a state machine: examples/queue_worker.md
