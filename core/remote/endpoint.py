@@ -115,7 +115,7 @@ class Endpoint:
         """Return the state of a new link, which replaces the present one."""
         if self.link is not None:
             self.link.send(packet(LEAVE))
-            self._retire_link()
+            self._retire_link(self.link)
         self.link = Link(self.shared.unsent)
         self._links.append(self.link)
         for circuit in self._callers.values():
@@ -131,11 +131,13 @@ class Endpoint:
         self.shortcuts.add(member, link)
         return link
 
-    def _retire_link(self) -> None:
+    def _retire_link(self, link: Link) -> None:
         for circuit in self._callers.values():
-            if circuit.link is self.link:
+            if circuit.link is link:
                 circuit.retire()
-        self.link = None
+        self.shortcuts.discard(link)
+        if link is self.link:
+            self.link = None
 
     def remove_link(self, link: Link, reason: str) -> None:
         """End the circuits on a link whose connection has ended. A repeat does nothing."""
@@ -189,10 +191,8 @@ class Endpoint:
                     self._to_callee(callee, kind, received, now)
             elif kind == OPEN:
                 self._accept(link, circuit_id, body_of(received, Open), now)
-            elif kind == LEAVE and link is self.link:
-                self._retire_link()
             elif kind == LEAVE:
-                self.shortcuts.discard(link)
+                self._retire_link(link)
 
     def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
         try:
@@ -204,6 +204,9 @@ class Endpoint:
                 circuit.next_member = body_of(data, Accept).next_member
             else:
                 close = self._read_close(data)
+                if not circuit.is_open and self.shortcuts.abandon(circuit.callee, circuit.link):
+                    # That member may not have applied a token or a permission. The own one decides.
+                    close = Close(Cause.LOST, close.reason)
                 self._forget_caller(circuit)
                 circuit.close(close)
         except ProtocolError as problem:

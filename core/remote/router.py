@@ -248,9 +248,8 @@ class Router:
         if kind == HANG_UP:
             self._forget(path)
         if path.callee is None:
-            if kind == REDACT:
-                path.request = replace(path.request, may_read=False)
-        elif kind == TO_CALLEE:
+            return
+        if kind == TO_CALLEE:
             self._overflow(path)
         elif not path.callee.is_full or kind == HANG_UP:
             path.callee.send(packet(kind, path.id, Close() if kind == HANG_UP else None))

@@ -127,11 +127,15 @@ class CallsMachine(RuleBasedStateMachine):
 
     # The applications. Most calls go from the first process to the second, so that they share a circuit.
 
-    @initialize(is_open=st.booleans(), allows_faults=st.sampled_from([True, True, False]))
-    def begin(self, is_open: bool, allows_faults: bool) -> None:
+    @initialize(
+        is_open=st.booleans(), allows_faults=st.sampled_from([True, True, False]), has_shortcuts=st.booleans()
+    )
+    def begin(self, is_open: bool, allows_faults: bool, has_shortcuts: bool) -> None:
+        self.network.processes[0].opens_shortcuts = has_shortcuts
         self.allows_faults = allows_faults
         self._call(0, 1, waits=True)
-        self._steps(20 if is_open else 0)
+        if is_open:
+            self.network.run(2 * TICK_SECONDS)  # a shortcut is opened in one tick, and adopted in the next
 
     @rule(
         pair=st.sampled_from([(0, 1)] * 9 + list(product(range(3), repeat=2))),
@@ -395,12 +399,15 @@ class CallsMachine(RuleBasedStateMachine):
 
     def _check_nothing_remains(self) -> None:
         network = self.network
-        network.run(IDLE_SECONDS + 1)
+        if len(network.processes[0].sockets) > 1 and network.processes[0].opens_shortcuts:
+            self.reached.add("shortcut")
+        network.run(IDLE_SECONDS + 2)
         assert not any(attempt.is_running for attempt in network.attempts)
         for process in network.processes:
             assert process.endpoint.shared.open_tasks == 0
             assert len(process.sockets) == 1
             assert _entries(process.endpoint) == 1  # its link
+            assert _entries(process.endpoint.shortcuts) == 0
             process.close(*process.sockets)
         network.settle()
         for member in network.members:
@@ -415,6 +422,12 @@ def _entries(owner: object) -> int:
     return sum(len(value) for value in vars(owner).values() if isinstance(value, dict | list | set))
 
 
+@pytest.fixture(autouse=True)
+def early_shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.core.remote.endpoint.SHORTCUT_CALLS", 1)
+    monkeypatch.setattr("tercet.core.remote.shortcuts.SHORTCUT_IDLE_SECONDS", 1.0)
+
+
 def check(first_seed: int, examples: int) -> None:
     """Run the model, and check that its runs have reached the outcomes."""
     CallsMachine.reached.clear()
@@ -426,7 +439,7 @@ def check(first_seed: int, examples: int) -> None:
     )
     run_state_machine_as_test(seed(first_seed)(CallsMachine), settings=limits)  # type: ignore[no-untyped-call]
     wanted = {Outcome.RETURNED, Outcome.INTERRUPTED, Outcome.ABSENT, Outcome.NOT_SENT, Outcome.LOST}
-    assert wanted <= CallsMachine.reached
+    assert {*wanted, "shortcut"} <= CallsMachine.reached
 
 
 @pytest.mark.costly

@@ -109,6 +109,11 @@ def test_end_cannot_send_the_packets_of_the_other_end(ports: Ports) -> None:
     assert list(ports.router.paths) == [CIRCUIT]
 
 
+def test_only_its_member_decides_whether_a_caller_may_read(ports: Ports) -> None:
+    ports.router.receive(ports.caller, packet(OPEN, CIRCUIT, Open(CALLEE, SERVICE, "ann", may_read=False)))
+    assert body_of(ports.callee.take(), Open).may_read
+
+
 def test_tokens_go_no_further_than_their_member(ports: Ports) -> None:
     ports.router.receive(ports.caller, OPENING * 2)
     ports.router.receive(ports.member, packet(OPEN, CIRCUIT + 1, Open(CALLEE, SERVICE)))

@@ -18,7 +18,7 @@ from tercet.core.remote.caller import Call
 from tercet.core.remote.circuit import TICK_SECONDS
 from tercet.core.remote.endpoint import Endpoint
 from tercet.core.remote.frames import VALUE_BYTES_MAX, Outcome
-from tercet.core.remote.packets import PING_SECONDS, Link
+from tercet.core.remote.packets import PING_SECONDS, Link, endpoint_id
 from tercet.core.remote.router import Port, Router
 
 from .users import Users
@@ -114,8 +114,12 @@ class Member(Node):
     def __init__(self, network: Network, member_id: int) -> None:
         super().__init__(network)
         self.id = member_id
-        self.router = Router(lambda: network.users.store, network.users.identify)
+        self.users = network.users  # as this member has applied them
+        self.router = self._new_router()
         self._seconds = 0.0
+
+    def _new_router(self) -> Router:
+        return Router(lambda: self.users.store, self.network.users.identify)
 
     def receive(self, link: Link, data: bytes) -> None:
         assert isinstance(link, Port)
@@ -149,8 +153,7 @@ class Member(Node):
         """Lose all state. The other ends see their connections end."""
         for link in list(self.sockets):
             super().close(link)
-        users = self.network.users
-        self.router = Router(lambda: users.store, users.identify)
+        self.router = self._new_router()
 
 
 class Process(Node):
@@ -158,6 +161,7 @@ class Process(Node):
 
     Attributes:
         user: Also its token.
+        opens_shortcuts: Otherwise, it can reach only the member to which it is attached.
         on_write, on_read: Observe the bytes of a link.
     """
 
@@ -165,6 +169,7 @@ class Process(Node):
         super().__init__(network)
         self.user = user
         self.endpoint = Endpoint(user.encode(), TIMEOUT_SECONDS, lambda: self.user)
+        self.opens_shortcuts = False
         self.ticked_at = network.now
         self.on_write: Callable[[Link, bytes], None] = lambda link, data: None
         self.on_read: Callable[[Link, bytes], None] = lambda link, data: None
@@ -185,6 +190,11 @@ class Process(Node):
         self.ticked_at = self.network.now
         for link in self.endpoint.tick(self.network.now):
             self.close(link)
+        while self.endpoint.shortcuts.wanted:
+            member = self.network.members[self.endpoint.shortcuts.wanted.pop() - 1]
+            if self.opens_shortcuts and not (member.is_frozen or member.router.is_stopping):
+                port = member.router.add_endpoint(endpoint_id(b"shortcut of " + self.user.encode()), "")
+                _connect(self, self.endpoint.add_shortcut(member.id), member, port)
         self.flush()
 
     def close(self, link: Link) -> None:
