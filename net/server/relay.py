@@ -274,7 +274,9 @@ class Relay:
         sizes = {port: pipe.pending_bytes for port, pipe in self._congested.items()}
         total = sum(sizes.values())
         for port, size in sizes.items():
-            port.is_full = total > BUFFERED_BYTES_MAX and size * len(sizes) >= BUFFERED_BYTES_MAX
+            is_above_share = total > BUFFERED_BYTES_MAX and size * len(sizes) >= BUFFERED_BYTES_MAX
+            # A process without a user could otherwise fill the memory with refusals that it does not read.
+            port.is_full = is_above_share or port.is_stranger
             if size <= _LINK_BYTES_MIN:
                 port.is_full = False
                 del self._congested[port]

@@ -19,6 +19,7 @@ from tercet.core.remote.packets import (
     SILENCE_SECONDS,
     TO_CALLEE,
     Hello,
+    Open,
     packet,
 )
 from tercet.net.connections.pipes import greet
@@ -27,6 +28,7 @@ from tercet.net.server.relay import DRAIN_SECONDS, Relay
 from tercet.net.world import Connection
 
 from tests.support.e2e.echo import Echo
+from tests.support.net.membership import enable_auth
 
 World = tercet.SimulatedWorld
 
@@ -219,6 +221,23 @@ def test_strangers_are_disconnected_and_disturb_no_call(relays: dict[str, Relay]
                 for data in strangers.values():
                     nursery.start_soon(visit, world, data, strangers is GREETED_STRANGERS)
         await until(lambda: not relays["n1"].router.ports, 1)
+
+    simulate(test, members=1)
+
+
+def test_process_without_a_user_that_reads_no_refusal_gets_only_a_small_buffer(
+    relays: dict[str, Relay],
+) -> None:
+    async def test(world: World) -> None:
+        async with connect("n1") as db:
+            await enable_auth(db._rpc)
+        connection = await dial(world, "n1")
+        await greet(connection, prefix=MAGIC)
+        await connection.send_all(packet(OPEN, 1, Open(1, "E" * 255)) * 4000)  # 2.4 MB of refusals
+        await trio.sleep(0.5)
+        [pipe] = relays["n1"]._pipes.values()
+        assert 0 < pipe.pending_bytes < 2 * relay_module._LINK_BYTES_MIN
+        connection.close()
 
     simulate(test, members=1)
 
