@@ -25,6 +25,7 @@ _SEARCHES: Final = {
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),
     "spread": ("bench.spread:main", "Measure the CPU time in which a spread block settles."),
     "spread-rows": ("bench.spread_rows:main", "Measure db.spread over a large table, on real nodes."),
+    "served-keys": ("bench.served_keys:main", "Measure many served keys and callers, on real nodes."),
     "mirrors": ("bench.mirrors:main", "Measure many mirrors when idle, in an overload and in a failover."),
     "soak": ("soak:main", "Load and kill real members, and check for leaks."),
     "fuzz": ("fuzz.commands:fuzz_command", "Send malformed bytes to real members."),
