@@ -13,11 +13,13 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
+from urllib.request import urlopen
 
 import click
 import trio
 
 import tercet
+from tercet.core.remote.shortcuts import SHORTCUT_CALLS
 from tercet.jepsen_like.real.port_reservation import HOST, held_ports
 
 from .nodes import TIMEOUT_SECONDS, Node, serve_calls
@@ -40,6 +42,10 @@ class Agent:
     @tercet.remote
     async def wait(self) -> None:
         await trio.sleep_forever()
+
+
+def _metric(page: str, name: str) -> float:
+    return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)", page, re.MULTILINE)))
 
 
 class _Process:
@@ -124,9 +130,8 @@ class _Process:
     async def is_served(self, key: int) -> bool:
         return bool(await self._clients[0].range(prefix=f"tercet/serve/Agent/{key}/"))
 
-    async def metric(self, name: str) -> float:
-        lines = (await self._clients[0].metrics()).splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.replace("{", " ").startswith(f"{name} "))
+    async def remote_tasks(self) -> float:
+        return _metric(await self._clients[0].metrics(), "tercet_remote_tasks")
 
     async def term(self) -> int:
         return (await self._clients[0].status()).raft_term
@@ -155,7 +160,7 @@ async def _run(role: str, *arguments: str) -> None:
     async with AsyncExitStack() as stack:
         if role == "node":
             name, directory, cluster, endpoint, slack = arguments
-            os.setsid()  # Linux divides the CPU among sessions, and the clients must not take this one's share
+            os.setsid()  # Linux divides the CPU among sessions, so the clients now cannot take its share
             member = tercet.member(
                 name, data_dir=directory, initial_cluster=cluster, listen_client_urls=f"http://{endpoint}",
                 timeout=TIMEOUT_SECONDS, log_level="error", election_timeout=1000 * int(slack),
@@ -184,7 +189,11 @@ class _Cluster:
             self._endpoints[node] = endpoint
         for node in self._endpoints:
             node.call("term")
-        self.nodes = sorted(self._endpoints, key=lambda node: -node.call("metric", "etcd_server_is_leader"))
+        self.nodes = sorted(self._endpoints, key=lambda node: -self.metric(node, "etcd_server_is_leader"))
+
+    def metric(self, node: Node, name: str) -> float:
+        with urlopen(f"http://{self._endpoints[node]}/metrics", timeout=TIMEOUT_SECONDS) as response:
+            return _metric(response.read().decode(), name)
 
     def connect(self, nodes: list[Node]) -> Node:
         """Start a process with one client for each item."""
@@ -252,8 +261,8 @@ def _disturbance(what: str, nodes: list[Node]) -> Iterator[None]:
     _each(nodes, "longest_wait")
     yield
     click.echo(
-        f"{what}: {sum(_each(nodes, 'cpu_seconds')) - cpu_seconds:.1f} CPU s on the nodes, longest wait for a "
-        f"loop {max(_each(nodes, 'longest_wait')):.2f} CPU s, {nodes[0].call('term') - term} elections, "
+        f"{what}: {sum(_each(nodes, 'cpu_seconds')) - cpu_seconds:.1f} CPU s on the nodes, longest wait for "
+        f"a loop {max(_each(nodes, 'longest_wait')):.2f} CPU s, {nodes[0].call('term') - term} elections, "
         f"{sum(_each(nodes, 'lost')) - lost} keys lost"
     )
 
@@ -281,10 +290,10 @@ def _measure_deaths(keys: int, clients: int, slack: int) -> None:
         )
         count = 9000
         callers.call("open_calls", keys, count)
-        _wait_for(survivors[0], count, "metric", "tercet_remote_tasks")
+        _wait_for(survivors[0], count, "remote_tasks")
         with _disturbance(f"a caller with {count:,} open calls to the leader dies", survivors):
             os.kill(callers.call("pid"), signal.SIGKILL)
-            _wait_for(survivors[0], 0, "metric", "tercet_remote_tasks")
+            _wait_for(survivors[0], 0, "remote_tasks")
 
 
 def _measure_division(size: int, calls: int, slack: int) -> None:
@@ -293,18 +302,18 @@ def _measure_division(size: int, calls: int, slack: int) -> None:
         callees = cluster.connect(nodes)
         callers = cluster.connect(nodes)
         callees.call("serve", 0, size, _LONG_TTL)
-        callers.call("ping", 0, size)
+        callers.call("ping", 0, size, 2 * SHORTCUT_CALLS)
         rounds = max(1, calls // size**2)
-        bytes_before = _each(nodes, "metric", "tercet_relay_bytes_total")
+        bytes_before = [cluster.metric(node, "tercet_relay_bytes_total") for node in nodes]
         cpu_before = _each(nodes, "cpu_seconds")
         callers.call("ping", 0, size, rounds)
         cpu = [after - before for before, after in zip(cpu_before, _each(nodes, "cpu_seconds"), strict=True)]
-        bytes_after = _each(nodes, "metric", "tercet_relay_bytes_total")
+        bytes_after = [cluster.metric(node, "tercet_relay_bytes_total") for node in nodes]
         relayed = [after - before for before, after in zip(bytes_before, bytes_after, strict=True)]
         costs = [seconds / (rounds * size**2) * 1e6 for seconds in cpu]
         click.echo(
-            f"{size} nodes, CPU µs per call: leader {costs[0]:.1f}, busiest follower {max(costs[1:]):.1f}, all "
-            f"{sum(costs):.1f}; largest share of the relayed bytes {max(relayed) / sum(relayed):.0%}"
+            f"{size} nodes, CPU µs per call: leader {costs[0]:.1f}, busiest follower {max(costs[1:]):.1f}, "
+            f"all {sum(costs):.1f}; largest share of the relayed bytes {max(relayed) / sum(relayed):.0%}"
         )
 
 
