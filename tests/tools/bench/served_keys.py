@@ -11,7 +11,6 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
-from pathlib import Path
 from typing import Any, Final
 from urllib.request import urlopen
 
@@ -30,6 +29,8 @@ _SAMPLE: Final = 1000
 _ROUNDS: Final = 3
 #: The entries or calls that a process has in progress.
 _CONCURRENCY: Final = 64
+#: Calls share packets only between the same two clients, so each size of a cluster gets the same number.
+_CALLS_PER_PAIR: Final = 8
 _DEFAULT_TTL: Final = 5
 _LONG_TTL: Final = 600  # a busy host must not end a measurement of CPU time
 
@@ -102,7 +103,7 @@ class _Process:
             while key in self._scopes:  # noqa: ASYNC110
                 await trio.sleep(0.02)
 
-    async def ping(self, start: int, stop: int, rounds: int = 1) -> None:
+    async def ping(self, start: int, stop: int, rounds: int = 1, concurrency: int = _CONCURRENCY) -> None:
         """Call each key from each client."""
         keys = range(start, stop)
         calls = ((db, key) for _ in range(rounds) for key in keys for db in self._clients)
@@ -112,7 +113,7 @@ class _Process:
                 await db.at(str(key)).call(Agent.ping)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(_CONCURRENCY):
+            for _ in range(concurrency):
                 nursery.start_soon(call)
 
     async def reach(self, key: int) -> None:
@@ -149,14 +150,14 @@ class _Process:
         return time.process_time()
 
     async def megabytes(self) -> float:
-        [kibibytes] = re.findall(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())
+        [kibibytes] = re.findall(r"RssAnon:\s+(\d+)", await trio.Path("/proc/self/status").read_text())
         return int(kibibytes) * 1024 / 1e6
 
     async def pid(self) -> int:
         return os.getpid()
 
 
-async def _run(role: str, *arguments: str) -> None:
+async def _run(role: str, arguments: list[str]) -> None:
     async with AsyncExitStack() as stack:
         if role == "node":
             name, directory, cluster, endpoint, slack = arguments
@@ -232,7 +233,7 @@ def _measure_costs(sizes: tuple[int, ...], slack: int) -> None:
             _serve_evenly(nodes, served, size, _LONG_TTL)
             served = size
             sample = (size, size + _SAMPLE)
-            steps = {
+            steps: dict[str, list[tuple[Any, ...]]] = {
                 "serve": [(second, "serve", *sample, _LONG_TTL)],
                 "move": [(third, "serve", *sample, _LONG_TTL), (second, "wait_for_end", *sample)],
                 "find and call": [(first, "ping", *sample)],
@@ -306,7 +307,7 @@ def _measure_division(size: int, calls: int, slack: int) -> None:
         rounds = max(1, calls // size**2)
         bytes_before = [cluster.metric(node, "tercet_relay_bytes_total") for node in nodes]
         cpu_before = _each(nodes, "cpu_seconds")
-        callers.call("ping", 0, size, rounds)
+        callers.call("ping", 0, size, rounds, _CALLS_PER_PAIR * size**2)
         cpu = [after - before for before, after in zip(cpu_before, _each(nodes, "cpu_seconds"), strict=True)]
         bytes_after = [cluster.metric(node, "tercet_relay_bytes_total") for node in nodes]
         relayed = [after - before for before, after in zip(bytes_before, bytes_after, strict=True)]
@@ -344,4 +345,4 @@ def main(
 
 
 if __name__ == "__main__":
-    trio.run(_run, *sys.argv[1:])
+    trio.run(_run, sys.argv[1], sys.argv[2:])
