@@ -28,6 +28,8 @@ One command, ``await db.call(Shop.buy, 2)``, takes this path:
    ``jobs.dispatch`` assigns its jobs in the same entry.
 6. Raft replicates the entry, and each member applies it in ``core.machine_rows``, which runs no user code.
 
+The leader also writes the served keys into presence tables (``evaluator.presence_feed``).
+
 A class edit takes another path: ``evolution.compatibility`` decides whether the new class can read the stored
 state, ``deployment.activation`` makes it the active class, and ``deployment.rewrite`` converts old values.
 
@@ -49,6 +51,5 @@ Terms:
 - A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
 - A *rewrite* applies the migrations to all stored values in the background (``deployment.rewrite``).
 - A *hidden* field or attribute is stored, but the active class lacks it, as after a rollback.
-- A *presence table* is a field with ``tercet.presence``. The leader writes a class's served keys into it.
 - A *fingerprint* is a checksum by which a restarted member recognizes a call (``calls.crash_guard``).
 """

@@ -1,4 +1,4 @@
-"""The stored form of a *presence table*, which has the token of each served key of a class.
+"""The stored form of a presence table, which has the token of each served key of a class.
 
 Its items are those of an ordinary ``Table[str, int]``, so every reader of tables can read it. Only the leader
 writes them, together with a ``Cursor`` that tells which changes of the key-value store they cover.
