@@ -47,7 +47,6 @@ class Loop:
 async def node(*flags: str) -> None:
     names = (flag.removeprefix("--").replace("-", "_") for flag in flags[::2])
     options: dict[str, Any] = dict(zip(names, flags[1::2], strict=True))
-    os.setsid()  # Linux divides the CPU among sessions, and the floods must not take this one's share
     loop = Loop()
     async with (
         tercet.member(log_outputs="stderr", timeout=TIMEOUT, **options) as db,
@@ -95,6 +94,7 @@ async def flood(kind: str, endpoint: str, *keys: str) -> None:
 
 
 if __name__ == "__main__":
+    os.setsid()  # Linux divides the CPU among sessions, so each program gets a share of its own
     _, role, *arguments = sys.argv
     if role in ("node", "serve"):
         trio.run({"node": node, "serve": serve}[role], *arguments)

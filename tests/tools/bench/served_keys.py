@@ -161,7 +161,6 @@ async def _run(role: str, arguments: list[str]) -> None:
     async with AsyncExitStack() as stack:
         if role == "node":
             name, directory, cluster, endpoint, slack = arguments
-            os.setsid()  # Linux divides the CPU among sessions, so the clients now cannot take its share
             member = tercet.member(
                 name, data_dir=directory, initial_cluster=cluster, listen_client_urls=f"http://{endpoint}",
                 timeout=TIMEOUT_SECONDS, log_level="error", election_timeout=1000 * int(slack),
@@ -345,4 +344,5 @@ def main(
 
 
 if __name__ == "__main__":
+    os.setsid()  # Linux divides the CPU among sessions, so each process gets a share of its own
     trio.run(_run, sys.argv[1], sys.argv[2:])
