@@ -32,9 +32,9 @@ Subject: TypeAlias = Literal[
 class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True, omit_defaults=True):
     """One fault, which starts at a time or at an event. See ``docs/faults.md`` for the kinds.
 
-    The events "call", "return", "await", "change" and "message", and the failpoints ``adopt.*``, need a
-    simulated test. A mark that no member can reach, such as "configuration joint", is rejected. A command of
-    an authenticated user counts as "entry AS_USER".
+    The events "call", "return", "await", "remote-start", "remote-end", "change" and "message", and the
+    failpoints ``adopt.*``, need a simulated test. A mark that no member can reach, such as "configuration
+    joint", is rejected. A command of an authenticated user counts as "entry AS_USER".
 
     Example::
 
@@ -51,7 +51,9 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
         event: "send", "receive", "write", "sync", a failpoint or another coverage mark such as "log
             truncated". "" starts the fault at ``at``, and leaves the remaining fields unused. "call" is right
             before a request to an embedded member starts, and "return" right before its result arrives.
-            "await" is right after a task of ``spread`` or ``work`` begins to wait at another line.
+            "await" is right after a task of ``spread``, ``work`` or ``serve`` begins to wait at another line.
+            "remote-start" is right after a remote method starts, and "remote-end" right before its result or
+            exception is sent. Both occur on the callee.
             "change" is a change of an exposed field, in a test with an invariant. "message" is a send.
         host: Count only the events of this host. "" counts those of all members. "a|b|c" counts those of
             three hosts, and the targets "peer1" and "peer2" are then the two that follow "self".

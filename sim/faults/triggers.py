@@ -13,10 +13,12 @@ from typing import Final
 from ..recording.coverage_marks import COVERAGE_MARKS
 from .kind import Fault
 
+#: On a callee: a remote method starts, or it has ended and its result is about to be sent.
+REMOTE_EVENTS: Final = ("remote-start", "remote-end")
 #: The operations of any host that can trigger a fault. A "write" is any change to a file or a directory.
 #: A "call" is a request to an embedded member, and a "return" is its result.
-#: At an "await", a task of ``spread`` or ``work`` begins to wait at another line.
-IO_EVENTS: Final = ("send", "receive", "write", "sync", "call", "return", "await")
+#: At an "await", a task of ``spread`` or ``work``, or a remote task, begins to wait at another line.
+IO_EVENTS: Final = ("send", "receive", "write", "sync", "call", "return", "await", *REMOTE_EVENTS)
 #: The cues of a test's programs (``sim.faults.cues``). ``Fault.peer`` names the field or the kind of message.
 CUE_EVENTS: Final = ("change", "message")
 #: The coverage marks that only the Raft core on its own can reach, with the reason.
@@ -40,7 +42,9 @@ EVENTS: Final = tuple(
     event for event in (*IO_EVENTS, *CUE_EVENTS, *COVERAGE_MARKS) if event not in IMPOSSIBLE_EVENTS
 )
 #: Those that need the programs of a simulated test. No campaign starts a member on the data of etcd.
-TEST_EVENTS: Final = ("call", "return", "await", *CUE_EVENTS, "adopt.staged", "adopt.moved", "adopt.logged")
+TEST_EVENTS: Final = (
+    "call", "return", "await", *REMOTE_EVENTS, *CUE_EVENTS, "adopt.staged", "adopt.moved", "adopt.logged",
+)  # fmt: skip
 CAMPAIGN_EVENTS: Final = tuple(event for event in EVENTS if event not in TEST_EVENTS)
 #: This event occurs only on the clients of a campaign.
 _CLIENT_EVENT: Final = "tried again"

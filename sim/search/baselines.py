@@ -15,10 +15,11 @@ from typing import Final
 
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
 from .budget import Shard
+from .call_faults import SILENT_DEATH, calls_to_spared_hosts
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint, fault_points
 from .point_coverage import PointCoverage
-from .request_faults import SILENT_DEATH, RequestFaults, group_equal_requests
+from .request_faults import RequestFaults, group_equal_requests
 from .runs import SimulationResult
 
 #: The pool takes no further run once it knows this many requests, and no further order after as many orders.
@@ -65,9 +66,11 @@ class BaselinePool:
         if self._coverage.request_count >= _KNOWN_MAX:
             self._coverage.lacks_requests = True
             return
+        all_points = [*fault_points(run, run.hosts), *calls_to_spared_hosts(run)]
+        all_points.sort(key=lambda point: point.position)
         points = {
             point.request: point
-            for point in fault_points(run, run.hosts)
+            for point in all_points
             if point.request is not None and not self._only_lacks_result(point.request)
         }
         self._keys_without_results.update(key.without_results() for key in {sent.key for sent in points})

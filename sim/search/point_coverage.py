@@ -13,6 +13,7 @@ from enum import IntEnum
 from ..faults.catalog import KINDS
 from ..recording.timeline import SourceLine
 from ..testbed.sent_requests import Effect, RequestKey
+from .call_faults import RANK_AT_CALL
 from .fault_points import Attempt, FaultPoint
 from .request_faults import REQUEST_FAULTS, group_equal_requests
 
@@ -43,6 +44,10 @@ class _Progress:
         return self.attempt.points[0].io.event == "await"
 
     @property
+    def is_at_remote_call(self) -> bool:
+        return self.attempt.points[0].io.event == "remote-start"
+
+    @property
     def fails_call(self) -> bool:
         return KINDS[self.attempt.faults[0].kind].acts_on == "file call"
 
@@ -54,7 +59,9 @@ class PointCoverage:
         self._progress: dict[Hashable, _Progress] = {}
         #: The description of each distinct request at which a fault can start.
         self._requests: dict[RequestKey, str] = {}
-        #: The same for those that are sent only after ``wait_until_healed``.
+        #: Those of them that are calls between processes.
+        self._calls: set[RequestKey] = set()
+        #: The description of those that are sent only after ``wait_until_healed``.
         self._requests_after_healing: dict[RequestKey, str] = {}
         #: The hosts that receive requests, but are exempt or run the test itself.
         self._spared_peers: set[str] = set()
@@ -73,7 +80,11 @@ class PointCoverage:
         for key, text in _requests_at(points).items():
             self._requests.setdefault(key, text)
             self._requests_after_healing.pop(key, None)
-        self._spared_peers.update(point.io.peer for point in points if point.io.peer not in fault_targets)
+        for point in points:
+            if point.request is not None and point.request.effect is Effect.CALL:
+                self._calls.add(point.request.key)
+            elif point.io.peer not in fault_targets:
+                self._spared_peers.add(point.io.peer)
 
     def add_requests_after_healing(self, points: list[FaultPoint]) -> None:
         """Record requests that no run has sent while a fault could start."""
@@ -114,7 +125,8 @@ class PointCoverage:
 
     def lines(self) -> list[str]:
         """Return the lines of the summary: on requests, on file calls, and on what is left out."""
-        lines = [self._describe_requests(), self._describe_awaits(), self._describe_file_calls()]
+        lines = [self._describe_requests(), self._describe_calls(), self._describe_awaits()]
+        lines.append(self._describe_file_calls())
         lines += [self._describe_left_out(), *self._describe_misses(), self._describe_after_healing()]
         return [line for line in lines if line]
 
@@ -135,12 +147,14 @@ class PointCoverage:
 
         Return "" if the test sends no requests.
         """
-        if not self._requests:
+        request_count = len(self._requests) - len(self._calls)
+        if not request_count:
             return ""
-        requests = _count(len(self._requests), "distinct request")
+        requests = _count(request_count, "distinct request")
         if self.lacks_requests:
             requests = f"at least {requests}"
         attempts = [item for item in self._at_requests(is_repetition=False) if not item.is_at_await]
+        attempts = [item for item in attempts if not item.is_at_remote_call]
         counts = _hits_by_name(attempts, order=REQUEST_FAULTS)
         if not counts:
             return f"{requests}: no fault was aimed at a request"
@@ -148,6 +162,13 @@ class PointCoverage:
         if self._spared_peers:
             text += f"; no network fault toward {', '.join(sorted(self._spared_peers))}"
         return text
+
+    def _describe_calls(self) -> str:
+        if not self._calls:
+            return ""
+        attempts = [item for item in self._at_requests(is_repetition=False) if item.is_at_remote_call]
+        counts = _hits_by_name(attempts, order=RANK_AT_CALL) or ["no fault was aimed at a call"]
+        return f"{_count(len(self._calls), 'distinct remote call')}: {', '.join(counts)}"
 
     def _describe_awaits(self) -> str:
         attempts = [item for item in self._at_requests(is_repetition=False) if item.is_at_await]
@@ -265,7 +286,8 @@ def _requests_at(points: Sequence[FaultPoint]) -> dict[RequestKey, str]:
         request = group[0].request
         assert request is not None
         if request.effect is not Effect.AWAIT:
-            hosts = sorted({point.io.host for point in group})
+            is_call = request.effect is Effect.CALL  # its point is on the callee
+            hosts = sorted({point.io.peer if is_call else point.io.host for point in group})
             texts[request.key] = f"{', '.join(hosts)}: {request.text}"
     return texts
 

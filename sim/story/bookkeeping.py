@@ -9,8 +9,15 @@ from typing import Final
 from tercet.net.client.rpc.member_check import MEMBER_CHECK_KEY
 
 from ..common.objects import ObjectId, ObjectKind
-from ..protocols.grpc import SPREAD_PREFIX
-from ..recording.timeline import CallEvent, EntryEvent, RequestEvent, TaskLogEvent, TimelineEvent
+from ..protocols.grpc import INTERNAL_PREFIXES
+from ..recording.timeline import (
+    CallEvent,
+    EntryEvent,
+    RemoteCallEvent,
+    RequestEvent,
+    TaskLogEvent,
+    TimelineEvent,
+)
 
 _NAMED_KINDS: Final = (ObjectKind.KEY, ObjectKind.WATCH, ObjectKind.MACHINE)
 _STORED_KINDS: Final = (*_NAMED_KINDS, ObjectKind.LEASE)
@@ -21,14 +28,14 @@ _WORKER_CALL: Final = re.compile(r"(Call|OpenSession) [\w-]+\.\w+\.(join|fetch|r
 
 
 def has_only_internal_keys(event: TimelineEvent, lock_prefixes: Sequence[str] = ()) -> bool:
-    """Return whether an event has keys of ``spread`` or of these locks, and no other key or state machine."""
-    prefixes = (SPREAD_PREFIX.decode(), *lock_prefixes)
+    """Return whether an event has keys of ``spread``, ``serve`` or these locks, and no other data."""
+    prefixes = (*map(bytes.decode, INTERNAL_PREFIXES), *lock_prefixes)
     names = [item.name for item in event.objects if item.kind in _NAMED_KINDS]
     return bool(names) and all(name.startswith(prefixes) for name in names)
 
 
 def internal_objects(events: Sequence[TimelineEvent]) -> set[ObjectId]:
-    """Return the keys, watches and leases with which Tercet's client implements ``spread`` and locks."""
+    """Return the keys, watches and leases that implement ``spread``, ``serve`` and locks."""
     locks = {event.lock_use.lock for event in events if isinstance(event, CallEvent) and event.lock_use}
     prefixes = [f"{lock.name}/" for lock in locks]
     objects = (item for event in events if has_only_internal_keys(event, prefixes) for item in event.objects)
@@ -36,8 +43,9 @@ def internal_objects(events: Sequence[TimelineEvent]) -> set[ObjectId]:
 
 
 def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]) -> list[TimelineEvent]:
-    """Leave out the events about ``internal`` objects, entries of uneventful puts, and moves of buckets."""
-    uneventful_calls = (event for event in events if isinstance(event, CallEvent) and event.is_uneventful)
+    """Leave out the events about ``internal`` objects, steps of uneventful calls, and moves of buckets."""
+    uneventful_calls = [event for event in events if isinstance(event, CallEvent) and event.is_uneventful]
+    uneventful_numbers = {call.remote_number for call in uneventful_calls}
     reported = {call.revision for call in uneventful_calls if call.revision}
     tasks = {item for event in events if isinstance(event, TaskLogEvent) for item in event.objects}
 
@@ -46,6 +54,8 @@ def without_bookkeeping(events: Sequence[TimelineEvent], internal: set[ObjectId]
         match event:
             case TaskLogEvent(task=task) if task.kind == "move":  # a bucket has no task: only its rows do
                 return ObjectId.task(task.block, task.key) not in tasks
+            case RemoteCallEvent():
+                return event.number in uneventful_numbers
             case EntryEvent(command="lease expire"):  # no other line reports when a lock was lost
                 return has_only_internal_keys(event)
             case EntryEvent() if event.revision in reported:

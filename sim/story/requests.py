@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from tercet.core import rpc_errors
+from tercet.core.remote.keys import SERVED_PREFIX
 from tercet.core.wire.services import METHODS, Method
 from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 from tercet.net.server.gateway.json_codec import documents, from_json
@@ -103,7 +104,11 @@ def request_events(
         stream_ends += builder.stream_ends
 
     def describe(request: Request) -> str:
-        return "a request of spread" if has_only_internal_keys(events[request]) else request.exchange.call
+        event = events[request]
+        if not has_only_internal_keys(event):
+            return request.exchange.call
+        is_of_serve = any(item.name.startswith(SERVED_PREFIX.decode()) for item in event.objects)
+        return "a request about served keys" if is_of_serve else "a request of spread"
 
     for fault in faults:
         for request in add_hit_requests(fault, events, describe):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any
 
 from ..checkers.restart import IS_TRIAL_RECOVERY
@@ -23,6 +24,23 @@ def wrapped(owner: type, name: str, wrapper: Callable[..., Any]) -> Iterator[Non
 
     def call(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
+
+    setattr(owner, name, call)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
+@contextmanager
+def wrapped_async(owner: type, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like ``wrapped``, but the method stays a coroutine function, as the client's bridges require."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        return await wrapper(original, *args, **kwargs)
 
     setattr(owner, name, call)
     try:

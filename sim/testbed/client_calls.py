@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from inspect import iscoroutinefunction, isfunction
+from inspect import isclass, iscoroutinefunction, isfunction
 from typing import Any, Final
 
 import trio
@@ -37,7 +37,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 _VALUE_CHARACTERS_MAX: Final = 120
 _SCOPES: Final = ("lock", "semaphore")
-_READS: Final = ("get", "entry", "range", "members", "status", "health")
+_READS: Final = ("get", "entry", "range", "members", "status", "health", "served")
 #: The latest call that the current task, or the one that has started it, has begun. It may have ended.
 CURRENT_CALL: ContextVar[CallEvent] = ContextVar("current call")
 _IN_CALL: ContextVar[bool] = ContextVar("in a client call", default=False)
@@ -48,7 +48,7 @@ _BRIDGED_TASK: ContextVar[tuple[ObjectId, ...]] = ContextVar("bridged task", def
 
 def format_value(value: object) -> str:
     """Return a value's repr, abbreviated and without memory addresses."""
-    text = value.__name__ if isfunction(value) else _text_of(value, repr)
+    text = value.__name__ if isfunction(value) or isclass(value) else _text_of(value, repr)
     return text if len(text) <= _VALUE_CHARACTERS_MAX else f"{text[:_VALUE_CHARACTERS_MAX]}..."
 
 
@@ -70,11 +70,16 @@ def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object])
         method = args[0]
         name = method if isinstance(method, str) else f"{method.machine}.{method.name}"
         args = args[1:]
+    return f"{name}({', '.join(format_arguments(args, kwargs))})"
+
+
+def format_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> list[str]:
+    """Format each argument of a call as source code."""
     texts = [format_value(value) for value in args]
     for key, value in kwargs.items():
         text = f"<token {value.revision}>" if isinstance(value, LockHandle) else format_value(value)
         texts.append(f"{key}={text}")
-    return f"{name}({', '.join(texts)})"
+    return texts
 
 
 @contextmanager
@@ -96,13 +101,14 @@ def report_client_calls() -> Iterator[None]:
             setattr(Client, name, method)
 
 
-def _calling_line() -> SourceLine | None:
+def calling_line() -> SourceLine | None:
+    """Return the line of the user's own code that is calling the client, on any thread; or None."""
     frame = own_frame(sys._getframe())
     return _BRIDGED_LINE.get() if frame is None else source_line(frame)
 
 
 def calling_task() -> tuple[ObjectId, ...]:
-    """Return the caller's task of ``spread`` or ``work`` as the objects of an event, or () without one."""
+    """Return the caller's task of ``spread``, ``work`` or ``serve`` as the objects of an event, or ()."""
     task = CURRENT_TASK.get()
     return _BRIDGED_TASK.get() if task is None else (ObjectId.task(*task),)
 
@@ -111,7 +117,7 @@ def _bridge_caller(
     original: Callable[..., None], operation: Operation, thread: object, function: Callable[[], object]
 ) -> None:
     """Stand in for ``Operation.__init__``, and pass the caller's line and task on to Trio."""
-    line = _calling_line()
+    line = calling_line()
     task = calling_task()
 
     def call() -> object:
@@ -123,7 +129,7 @@ def _bridge_caller(
 
 
 @contextmanager
-def _reported(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], None]]]:
+def reported_call(text: str) -> Iterator[tuple[CallEvent | None, Callable[[str], None]]]:
     """Report the start of a call and any error. Yield its event, and the function that reports a success.
 
     Outside a simulated test, and inside another call of the client, the event is None and the function does
@@ -155,7 +161,7 @@ def report_call(
     Yield its event, or None outside a simulated test, and a function that takes the text of a success.
     """
     name = getattr(function, "__name__", None) or format_value(function)
-    with _reported(format_call(name, args, kwargs)) as reported:
+    with reported_call(format_call(name, args, kwargs)) as reported:
         was_in_call = _IN_CALL.get()
         # Only a method of the client hides the calls that it makes. Those of any other function are reported
         # too.
@@ -176,7 +182,7 @@ def _wrap_request(method: Callable[..., Any]) -> Callable[..., Any]:
         with report_call(method, args, kwargs) as (event, finish):
             if event is None:
                 return await method(self, *args, **kwargs)
-            event.line = _calling_line()
+            event.line = calling_line()
             event.is_read = method.__name__ in _READS
             if method.__name__ == "call" and args:
                 event.is_read = isinstance(args[0], Method) and args[0].is_query
@@ -212,10 +218,10 @@ class _Scope:
     def _set_lock_state(self, event: CallEvent | None, state: LockState) -> None:
         if event is not None:
             event.lock_use = LockUse(self._lock, state)
-            event.line = _calling_line()
+            event.line = calling_line()
 
     async def __aenter__(self) -> Any:
-        with _reported(self._text) as (event, finish):
+        with reported_call(self._text) as (event, finish):
             self._set_lock_state(event, LockState.AWAITED)
             handle = await self._inner.__aenter__()
             self._set_lock_state(event, LockState.TAKEN)
@@ -223,7 +229,7 @@ class _Scope:
             return handle
 
     async def __aexit__(self, *error: Any) -> bool | None:
-        with _reported(f"end of {self._text}") as (event, finish):
+        with reported_call(f"end of {self._text}") as (event, finish):
             self._set_lock_state(event, LockState.RELEASED)
             suppress = await self._inner.__aexit__(*error)
             finish("released")

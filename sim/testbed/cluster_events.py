@@ -85,7 +85,8 @@ def merge_cluster_events(log: CallLog, recorder: ClusterRecorder, callers: Calle
     pairs: list[tuple[CallEvent, CommandEvent]] = []
     for position, event in enumerate(events):
         if isinstance(event, CallEvent):
-            call_requests = _requests_during(event, foreground_requests)
+            # A call between processes makes no request, however many overlap it.
+            call_requests = [] if event.remote_number else _requests_during(event, foreground_requests)
             call = events[position] = _with_objects(event, call_requests)
             commands = commands_by_call[id(event)]
             if call.is_uneventful and len(commands) == 1:  # a new leader may have run it again

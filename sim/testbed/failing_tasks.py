@@ -1,6 +1,7 @@
-"""Find a task of ``spread`` or ``work`` that has failed in each of its attempts.
+"""Find a task of ``spread`` or ``work``, or a remote method, that has failed in each of its attempts.
 
-Tercet retries such a task, so its test would pass although the work has never been done.
+Tercet retries such a task, and a caller takes the failure of a method for a fault. So the test would pass
+although the work has never been done.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _CLUSTER_ERRORS: Final = (Unavailable, OutcomeUnknown, Conflict, DatabaseFull)
 
 @dataclass
 class _Task:
-    """The attempts of one job, or of one key of ``spread``. Times are virtual seconds."""
+    """The attempts of one job, of one key of ``spread``, or of one method. Times are virtual seconds."""
 
     started_at: dict[int, float] = field(default_factory=dict)  # of the running attempts, by token
     timeouts: int = 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -26,11 +27,13 @@ from ..host_os.kernel import Kernel, current_process
 from ..protocols.grpc import describe_call
 from ..recording.timeline import SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
-from .call_site import call_site, call_stack, describe_call_site
+from .call_site import call_site, call_stack, describe_call_site, is_relayed_send
 from .own_code import responsible_line
 
 _MS: Final = 1_000_000
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
+#: The current task runs a remote method, or descends from one that does.
+IS_IN_REMOTE_TASK: Final = ContextVar("in a remote task", default=False)
 
 
 class Sender(NamedTuple):
@@ -39,7 +42,9 @@ class Sender(NamedTuple):
     program: str  # the name of the function or command that the test has started
     call_stack: int  # see ``call_stack``
     place: str  # see ``describe_call_site``
-    is_task: bool  # it belongs to a task of ``spread`` or ``work``
+    is_task: bool  # it belongs to a task of ``spread``, ``work`` or ``serve``
+    is_remote_task: bool = False  # only for an await: that task is one of ``serve``
+    is_relayed: bool = False  # the message has packets of calls between processes
 
 
 class HostIo(Struct, frozen=True, gc=False):
@@ -51,14 +56,14 @@ class HostIo(Struct, frozen=True, gc=False):
     at: float
     host: str
     event: str
-    peer: str  # the other end of a message, or ""
+    peer: str  # the other end of a message, the caller of a remote task, or ""
     is_datagram: bool
     #: For a program's write or sync, the name of the call and a hash of the source lines that made it.
     site: tuple[str, int] | None = None
     #: For a write, a sync or a send with a ``sender``, the line of the user's own code that caused it.
     line: SourceLine | None = None
     faults: tuple[str, ...] = ()  # the kinds of fault that can fail this call
-    sender: Sender | None = None  # for an await, and for a program's send in a run that lists its requests
+    sender: Sender | None = None  # of an await, a remote call or, in a run that lists its requests, a send
     is_of_member: bool = False  # a member has made it, and not the program that embeds the member
 
 
@@ -295,16 +300,36 @@ class TestbedNemesis(ComposingNemesis):
                 self._begin_triggered(fault, f"right before {action}", caller)
 
     def on_await(self, lines: list[SourceLine]) -> None:
-        """Record that a task of ``spread`` waits at these lines, and start the faults that this triggers."""
+        """Record that an observed task waits at these lines, and start the faults that this triggers."""
         caller = CURRENT_PROCESS.get()
         if not caller.alive:
             return
         host = caller.host.name
         place = f" in {', called from '.join(map(str, reversed(lines)))}"
-        sender = Sender(caller.name.partition("#")[0], crc32(place.encode()), place, is_task=True)
+        program = caller.name.partition("#")[0]
+        sender = Sender(program, crc32(place.encode()), place, True, is_remote_task=IS_IN_REMOTE_TASK.get())
         self._record_io(HostIo(self.timeline.now(), host, "await", host, is_datagram=False, sender=sender))
         for fault in self._take_due(host, "await", peer=""):
             self._fire(fault, f"a task of {host} begins to wait{place}")
+
+    def on_remote_start(self, method: str, caller: str, sender: Sender) -> None:
+        """Record that a method starts for the host ``caller``, and start the faults that this triggers."""
+        host = CURRENT_PROCESS.get().host.name
+        self._record_io(HostIo(self.timeline.now(), host, "remote-start", caller, False, sender=sender))
+        for fault in self._take_due(host, "remote-start", caller):
+            self._fire(fault, f"{host} starts {method} for {caller}")
+
+    def on_remote_end(self, method: str, caller: str) -> None:
+        """Record that a method has ended, and start the faults that precede its reply."""
+        callee = CURRENT_PROCESS.get()
+        host = callee.host.name
+        self._record_io(HostIo(self.timeline.now(), host, "remote-end", caller, is_datagram=False))
+        for fault in self._take_due(host, "remote-end", caller):
+            action = f"{host} replies to {method} of {caller}"
+            if fault.lag:
+                self._fire(fault, action)
+            else:
+                self._begin_triggered(fault, f"right before {action}", callee)
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         """Leave the standalone members to the operator. An embedded one may have no port for it."""
@@ -357,6 +382,8 @@ class TestbedNemesis(ComposingNemesis):
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         # The second program with the same name on a host is called "name#2".
         program = "" if process is None else process.name.partition("#")[0]
+        if is_relayed_send():
+            return Sender(program, 0, "", is_task=False, is_relayed=True)
         key = (program, call_stack())
         if key not in self._senders:
             self._senders[key] = Sender(*key, describe_call_site(), is_task=bool(CURRENT_TASK.get()))

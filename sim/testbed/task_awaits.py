@@ -1,10 +1,12 @@
-"""Observe where the tasks of ``spread`` and ``work`` and their children wait, so that faults start there."""
+"""Observe where the tasks of ``spread``, ``work`` and ``serve`` and their children wait, to aim faults."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import gc
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -49,11 +51,22 @@ class AwaitObserver(trio.abc.Instrument):
             handle._context.run(self._report, task, task.get_coro())
 
     def _report(self, task: object, coroutine: Any) -> None:
-        lines = []
-        while frame := getattr(coroutine, "cr_frame", None):
-            if is_own(frame):
-                lines.append(source_line(frame))
-            coroutine = coroutine.cr_await
+        lines = [source_line(frame) for frame in _waiting_frames(coroutine) if is_own(frame)]
         if lines and lines != self._lines_by_task.get(task):
             self._on_await(lines)
         self._lines_by_task[task] = lines
+
+
+def _waiting_frames(awaited: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, and of the coroutines and generators that it awaits."""
+    while True:
+        if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow"):
+            generator = gc.get_referents(awaited)[0]  # no attribute has it
+            frame = generator.ag_frame
+            awaited = generator.ag_await
+        else:
+            frame = getattr(awaited, "cr_frame", None)
+            awaited = getattr(awaited, "cr_await", None)
+        if frame is None:
+            return
+        yield frame

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tercet.sim.recording.timeline import MessageEvent, MessageReadEvent, StateChange, StateEvent
@@ -10,6 +12,7 @@ from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import needs_browser
 from tests.support.reports.pointing_browser import PointingBrowser
 from tests.support.reports.run.sequence_runs import disturbed_run, long_run, page_of, result_of
+from tests.support.sim.search.remote_services import Deployment, failed_run, retried_payment
 
 pytestmark = [needs_browser, pytest.mark.costly]
 
@@ -101,6 +104,15 @@ def test_diagram_has_the_story_and_keeps_its_step_among_all_steps(page, disturbe
     assert page.position[1] > story_length
     assert page.texts("li.current span") == ["write('first') -> None"]
     assert "to myself" in page.texts("#diagram li.send span")
+
+
+@pytest.mark.parametrize("width", [1400, 390])
+def test_remote_calls_have_arrows_that_cover_no_text(page, tmp_path, width):
+    result = failed_run(partial(retried_payment, deployment=Deployment()), "0,reset@0:b~remote-end1:a")
+    page.show(write_page(tmp_path, result), width)
+    assert page.texts("#diagram li.send.lost span") == ["Wallet.pay at 'main' for b returns"]
+    assert page.texts("#diagram li.send b") == ["b > a", "a > b"] * 2
+    assert page.evaluate(GEOMETRY_PROBLEMS) == []
 
 
 def test_each_kind_of_message_has_its_arrow(page, disturbed):
