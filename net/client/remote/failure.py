@@ -11,7 +11,7 @@ import msgspec
 
 from tercet.core.errors import OutcomeUnknown, Rejected, Unavailable
 from tercet.core.remote.keys import call_prefix
-from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.core.wire.proto.machines_pb2 import CallFailure
 
 from ...common.exception_groups import only_leaf
 from ...common.user_errors import message_of
@@ -149,4 +149,4 @@ def raise_failure(data: bytes, call: str, module: str) -> NoReturn:
 
 
 def _rebuilt(message: str, exception: str, module: str) -> Rejected:
-    return typed_error_of(rpc.CallFailure(message=message, exception=exception), module) or Rejected(message)
+    return typed_error_of(CallFailure(message=message, exception=exception), module) or Rejected(message)

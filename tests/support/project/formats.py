@@ -63,7 +63,7 @@ PARTS = {
     "machines": Part("data peer backup export", "net/statemachine/"),
     "backup": Part("backup", "core/etcd/schema core/etcd/bbolt/format"),
     "export": Part("export", "net/statemachine/admin/export_file"),
-    "calls": Part("calls", "core/remote/"),
+    "calls": Part("calls", "core/remote/ net/client/remote/failure net/client/remote/signature"),
     "served": Part("data backup", "core/remote/keys"),
     "log": Part(
         "apply",
@@ -88,6 +88,8 @@ EXEMPT = {
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
         net/statemachine/admin/job_descriptions net/statemachine/admin/preview""",
 }
+#: By their modules, the types of the part "machines" that a call between processes also sends, as bytes.
+_SENT_IN_CALLS = {"errors": "_Exception", "values.call_types": "Description"}
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {
     "response_type": ["_KeysHash", "_StateHashes"],
@@ -251,6 +253,9 @@ def current() -> Formats:
                 lines.add(f"{part} {line}")
         elif "calls.register(" in source or (owner is None and _USES_A_FORMAT.search(source)):
             unclassified.append(path)
+    for name, kind in _SENT_IN_CALLS.items():
+        module = ModuleFormat(f"Decoder({kind})", vars(import_module(f"tercet.net.statemachine.{name}")))
+        lines.update(f"calls {line}" for line in module.lines)
     assert not unclassified, f"add these modules to PARTS or EXEMPT in {__file__}: {unclassified}"
     return Formats(VERSIONS, lines)
 
