@@ -22,7 +22,7 @@ from tercet.net.client.sync import SyncLeaderHandle
 from tercet.net.replica.requests import Requests
 from tercet.net.statemachine.classes.definition import definition_of
 
-from tests.support.net.client.fence_holders import KINDS
+from tests.support.net.client.fence_holders import KINDS, LOSSES, Holder
 from tests.support.net.client.fence_rounds import (
     Moment,
     Rounds,
@@ -31,8 +31,9 @@ from tests.support.net.client.fence_rounds import (
     time_out,
     with_rounds,
 )
-from tests.support.net.client.fenced_calls import CALLS, Arguments, Ledger
+from tests.support.net.client.fenced_calls import CALLS, Arguments, Ledger, Room, serve
 from tests.support.net.client.proxy import Request, forward, refuse
+from tests.support.net.client.recipes import Block, ObservedClient, settle, states
 
 
 def public_functions() -> Iterator[tuple[str, Any]]:
@@ -59,6 +60,8 @@ def test_table_has_each_call_that_takes_held_with_each_of_its_options() -> None:
     for call in CALLS.values():
         if not call.only_for and not call.needs_trio:
             trio.run(call.run, Arguments(db, Mock(), "tag", Mock()))
+    db.serve = Mock()
+    serve(Arguments(db, Mock(), "tag", Mock()))
     used = {
         (f"{owner}.{method}", option)
         for owner, recorder in (("Client", db), ("Queue", queue))
@@ -104,6 +107,44 @@ def test_loss_while_any_request_of_a_call_is_in_flight_fences_it(kind: str) -> N
         lost, kept = lost_and_kept(kind)
         await rounds.run(Moment(stops=lambda call: range(1, call.requests + 1)), [lost])
         await rounds.run(Moment(), [kept])
+
+    with_rounds(test)
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "subscription"])
+def test_serve_takes_its_key_only_while_its_held_is_valid(kind: str) -> None:
+    """The hold is lost before the entry, or between its two attempts: the first finds a newer instance."""
+
+    async def try_serve(rounds: Rounds, loss: str, attempt: int) -> None:
+        holder = Holder(kind, f"{loss}{attempt}")
+        client = ObservedClient(rounds.direct.world, rounds.direct.endpoints)
+        present, new = Block(), Block()
+        key = f"key of {holder.name}"
+        async with tercet.Client(client) as db, trio.open_nursery() as nursery:
+            nursery.start_soon(holder.hold, rounds.db)
+            await holder.acquired.wait()
+            arguments = Arguments(db, holder.held, key, None)
+            nursery.start_soon(present.run, rounds.db.serve(Room(), key))
+            await settle()
+            if kind == "job":
+                with pytest.raises(TypeError, match="protects only commands"):
+                    serve(arguments)
+            else:
+                with client.delaying("Range"), client.delaying("Txn", only=attempt):
+                    nursery.start_soon(new.run, serve(arguments))
+                    await settle()
+                    await LOSSES[loss](rounds.db, holder)
+                    await settle()
+                await settle()
+                expected = [tercet.LeaseLost, "inside"] if loss == "none" else ["inside", tercet.Conflict]
+                assert states(present, new) == expected, (loss, attempt)
+            holder.released.set()
+            nursery.cancel_scope.cancel()
+
+    async def test(rounds: Rounds) -> None:
+        first, *others = KINDS[kind].losses
+        for loss, attempt in [("none", 1), (first, 1), (first, 0), *((loss, 0) for loss in others)]:
+            await try_serve(rounds, loss, attempt)
 
     with_rounds(test)
 
@@ -159,7 +200,7 @@ RETRIES = {
 
 
 #: These fence a call with the same code as a leadership, and have no rows of their own.
-PLAIN_KINDS = ["lock", "semaphore", "queue item"]
+PLAIN_KINDS = ["lock", "semaphore", "queue item", "instance"]
 KINDS_OF_RETRIES = [
     pytest.param([kind for kind in KINDS if kind not in PLAIN_KINDS], id="special"),
     pytest.param(PLAIN_KINDS, id="plain", marks=pytest.mark.costly),

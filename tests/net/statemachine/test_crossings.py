@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import make_dataclass
 from enum import Enum
@@ -62,6 +62,20 @@ class Release:
         take.__annotations__["argument"] = give.__annotations__["return"] = kind
         commands = {function.__name__: tercet.command(function) for function in (fill, take, give, decline)}
         self.machine = release(fields, events=(self.event,), **commands)
+
+        async def take_remotely(_: Any, argument: Any) -> None:
+            self.received.append(argument)
+
+        async def give_remotely(_: Any) -> Any:
+            return value
+
+        async def stream(_: Any) -> Any:
+            yield value
+
+        take_remotely.__annotations__["argument"] = give_remotely.__annotations__["return"] = kind
+        stream.__annotations__["return"] = GenericAlias(AsyncIterator, kind)
+        methods = {"take": take_remotely, "give": give_remotely, "stream": stream}
+        self.served: Any = type("Served", (), {name: tercet.remote(each) for name, each in methods.items()})
 
 
 async def send_argument(db: tercet.Client, active: Release, own: Release) -> list[Any]:
@@ -125,6 +139,25 @@ async def spread(db: tercet.Client, active: Release, own: Release) -> list[Any]:
     return keys
 
 
+async def instance_of(db: tercet.Client, active: Release) -> tercet.Target:
+    [key] = await db.served(active.served)
+    return db.at(key)
+
+
+async def send_remote_argument(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    await (await instance_of(db, active)).call(own.served.take, own.value)
+    return active.received[-1:]
+
+
+async def get_remote_result(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    return [await (await instance_of(db, active)).call(own.served.give)]
+
+
+async def read_stream(db: tercet.Client, active: Release, own: Release) -> list[Any]:
+    async with (await instance_of(db, active)).stream(own.served.stream) as items:
+        return [item async for item in items]
+
+
 class Crossing(NamedTuple):
     """``cross`` returns what has arrived, or raises. ``modules`` in ``net`` compare or decode it."""
 
@@ -142,6 +175,9 @@ CROSSINGS = {
     "job": Crossing(work, "statemachine/jobs/transfer client/recipes/work/worker", may_ignore=False),
     "mirrored row": Crossing(mirror, "statemachine/evolution/readers client/mirror/state"),
     "key of spread": Crossing(spread, "statemachine/evolution/readers client/recipes/spread/table_view"),
+    "remote argument": Crossing(send_remote_argument, "client/remote/signature", may_ignore=False),
+    "remote result": Crossing(get_remote_result, "client/remote/signature"),
+    "remote item": Crossing(read_stream, "client/remote/signature"),
 }
 
 
@@ -164,7 +200,7 @@ def cross_all(active_type: Typed, own_type: Typed) -> set[str]:
     arrived = set()
 
     async def test(world: tercet.SimulatedWorld) -> None:
-        async with tercet.connect(timeout=60) as db:
+        async with tercet.connect(timeout=60) as db, db.serve(active.served()):
             await db.call(active.machine.fill)
             for name, crossing in CROSSINGS.items():
                 try:
@@ -173,7 +209,7 @@ def cross_all(active_type: Typed, own_type: Typed) -> set[str]:
                     raise
                 except tercet.TercetError:
                     continue
-                sent = own.value if name == "argument" else active.value
+                sent = own.value if name.endswith("argument") else active.value
                 for value in values:
                     assert arrives_equal(sent, value, may_ignore=crossing.may_ignore), (name, sent, value)
                     arrived.add(name)
@@ -192,7 +228,15 @@ def test_older_program_ignores_an_appended_attribute_of_a_named_tuple_except_in_
     longer: Any = NamedTuple("Route", [("sender", str), ("hops", int)])
     shorter: Any = NamedTuple("Route", [("sender", str)])
     arrived = cross_all(Typed(longer, longer("ann", 2)), Typed(shorter, shorter("ann")))
-    assert arrived == {"result", "stored result", "event", "error", "mirrored row"}
+    assert arrived == {
+        "result",
+        "stored result",
+        "event",
+        "error",
+        "mirrored row",
+        "remote result",
+        "remote item",
+    }
 
 
 def test_added_enum_member_stops_no_crossing_and_a_renumbered_one_stops_each() -> None:
@@ -202,7 +246,7 @@ def test_added_enum_member_stops_no_crossing_and_a_renumbered_one_stops_each() -
 
 @pytest.mark.costly
 def test_added_enum_member_stops_each_value_that_uses_it() -> None:
-    assert cross_all(member("A B C", "C"), member("A B", "B")) == {"argument"}
+    assert cross_all(member("A B C", "C"), member("A B", "B")) == {"argument", "remote argument"}
 
 
 @st.composite

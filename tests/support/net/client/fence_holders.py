@@ -14,8 +14,9 @@ from tercet.net.client.client import rpc_client_of
 from tercet.net.client.recipes.spread import runner
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.work import tasks
+from tercet.net.client.remote.registration import InstanceHandle
 
-from .fenced_calls import Ledger, Opened
+from .fenced_calls import Ledger, Opened, Room
 
 TTL = 600  # seconds; long, so that no expiry explains a loss
 
@@ -79,6 +80,11 @@ async def _spread(db: tercet.Client, name: str, body: Body) -> None:
         await trio.sleep_forever()
 
 
+async def _instance(db: tercet.Client, name: str, body: Body) -> None:
+    async with db.serve(Room(), name, ttl=TTL) as held:
+        await body(held)
+
+
 async def _job(db: tercet.Client, name: str, body: Body) -> None:
     await db.call(Ledger.submit, name)
     async with db.work(
@@ -115,6 +121,11 @@ async def _revoke_lease(db: tercet.Client, holder: Holder) -> None:
     await rpc_client_of(db).lease_revoke(holder.lock.lease.id)
 
 
+async def _take_over(db: tercet.Client, holder: Holder) -> None:
+    async with db.serve(Room(), holder.name):
+        pass
+
+
 async def _end_body(db: tercet.Client, holder: Holder) -> None:
     holder.released.set()
 
@@ -140,6 +151,7 @@ LOSSES: dict[str, Callable[[tercet.Client, Holder], Awaitable[None]]] = {
     "key recreated": _recreate_key,
     "lease revoked": _revoke_lease,
     "body ended": _end_body,
+    "taken over": _take_over,
     "job deleted": _delete_job,
     "job replaced": _replace_job,
     "job failed": _fail_job,
@@ -165,6 +177,7 @@ KINDS = {
     "leadership": Kind(tercet.LeaderHandle, _leadership, _first("key detached")),
     "queue item": Kind(tercet.QueueItem, _queue_item, _first("key recreated")),
     "spread": Kind(Run, _spread, _first("key deleted")),
+    "instance": Kind(InstanceHandle, _instance, _first("taken over")),
     "job": Kind(
         tercet.Attempt, _job, ("job replaced", "job deleted", "job failed", "lease revoked", "body ended")
     ),

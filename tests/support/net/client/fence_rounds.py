@@ -234,7 +234,9 @@ class Rounds(Proxy):
         return tercet.Client(open_client(self.world, urls("a"), request_timeout=_TIMEOUT_SECONDS))
 
     async def _hold(self, holder: Holder) -> None:
-        async with self._connect() as db:
+        # This proxy cannot carry the link that an instance needs.
+        direct = tercet.Client(open_client(self.direct.world, self.direct.endpoints))
+        async with direct if holder.kind == "instance" else self._connect() as db:
             await holder.hold(db)
             await trio.sleep_forever()  # the handle of a leadership still uses this client
 

@@ -57,6 +57,11 @@ class Ledger(tercet.StateMachine):
         return {tag: count for tag, count in self.entries.items() if tag.startswith(prefix)}
 
 
+class Room:
+    @tercet.remote
+    async def enter(self) -> None: ...
+
+
 class Arguments(NamedTuple):
     """The arguments of a row. ``tag`` is unique, and occurs in everything that the call writes."""
 
@@ -174,6 +179,11 @@ async def _batch(a: Arguments) -> None:
         first, second = errors
         assert type(first) is type(second)
         raise first
+
+
+def serve(a: Arguments) -> Any:
+    """Return a block whose entry is a fenced write. It has its own tests, because its exit undoes that."""
+    return a.db.serve(Room(), a.tag, held=a.held, ttl=600, grace=1)
 
 
 _command = partial(Call, retry=Retry.EXACTLY_ONCE, rpc="Call")
