@@ -31,6 +31,7 @@ from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.client.method_rejections import is_raised_by_method
+from tercet.net.client.remote.method import RemoteMethod
 from tercet.net.statemachine.base import StateMachine, has_used_time
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import StateMachineError
@@ -203,10 +204,10 @@ class History:
     async def record(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run ``await function(*args, **kwargs)``, record it, and return its result or raise its error.
 
-        The operation has the function's name; ``record(db.call, Counter.add, 1)`` records ``add(1)``. A call
-        that raises ``Rejected`` had no effect. If a state machine's method has raised that, it is also the
-        call's result. After any other error, a cancellation or a crash, the call may take effect at any later
-        time, or never.
+        The operation has the function's name; ``record(db.call, Counter.add, 1)`` records ``add(1)``, and so
+        does ``record(db.at(key).call, Counter.add, 1)``. A call that raises ``Rejected`` had no effect. If a
+        state machine's method or a remote method has raised that, it is also the call's result. After any
+        other error, a cancellation or a crash, the call may take effect at any later time, or never.
         """
         if trio.lowlevel.in_trio_run():  # a call that never starts must not count as one of unknown outcome
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -256,7 +257,8 @@ class History:
     ) -> _Call:
         """Append a call that has just begun to the history, and return it. Its outcome is still unknown."""
         name = getattr(function, "__name__", repr(function))
-        if args and isinstance(args[0], Method):  # record ``db.call(Counter.add, 1)`` as ``add(1)``
+        # Record ``db.call(Counter.add, 1)`` as ``add(1)``.
+        if args and isinstance(args[0], Method | RemoteMethod):
             name = args[0].name
             args = args[1:]
         process = CURRENT_PROCESS.get(None)  # None outside a simulated host

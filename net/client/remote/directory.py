@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Protocol
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.core.remote.keys import Address, address_of, end_of, service_prefix
+from tercet.core.remote.keys import Address, address_of, end_of, read_value, service_prefix
 from tercet.net.connections.backoff import Backoff
 
 from ..bridges.trio_thread import ClientClosed
@@ -186,7 +186,7 @@ class Directory:
                 if key in self._routes:
                     routes[key] = self._routes[key]
             elif owner.token and (key not in routes or routes[key].token != owner.token):
-                owner.lose(_lost(owner.address))
+                owner.lose(_lost(owner.address, routes.get(key)))
         self._routes = routes
         self.revision = revision
         for key in self._waiters:
@@ -213,22 +213,25 @@ class Directory:
                 with self._client.world.clock.timeout(CACHE_SECONDS):
                     async for batch in watch:
                         backoff.reset()
-                        for event in batch.events:
-                            self._apply(event.kv)
+                        # A takeover writes the successor's row after it has deleted the other one.
+                        losers = [self._apply(event.kv) for event in batch.events]
+                        for owner in filter(None, losers):
+                            owner.lose(_lost(owner.address, self._routes.get(owner.address.key)))
 
-    def _apply(self, row: KeyValue[bytes]) -> None:
-        """Apply one event. The row of a deletion has no lease."""
+    def _apply(self, row: KeyValue[bytes]) -> Owner | None:
+        """Apply one event, and return the instance that it has ended. The row of a deletion has no lease."""
         self.revision = row.mod_revision
         if address := self._address_of_live(row):
             self._put(address.key, Route(address.endpoint, address.instance, row.create_revision, row.value))
-            return
+            return None
         address = address_of(row.key)
         owner = self.owners.get(row.key)
         # An instance without a key writes the same row again after a loss, and this event may precede that.
         if address is not None and (owner is None or owner.token < row.mod_revision):
             self.forget(address)
             if owner is not None and owner.token:
-                owner.lose(_lost(address))
+                return owner
+        return None
 
     def _fail(self, error: Exception) -> None:
         self._error = error
@@ -238,8 +241,8 @@ class Directory:
             owner.lose(copy(error))
 
 
-def _lost(address: Address) -> LeaseLost:
-    return LeaseLost(
-        f"this {address.service} no longer has the key {address.key!r}: another instance has taken it, or its"
-        " lease has ended"
-    )
+def _lost(address: Address, successor: Route | None) -> LeaseLost:
+    cause = "its lease has ended, or its row was deleted"
+    if successor is not None:
+        cause = f"another instance has taken it, in the process {read_value(successor.value)[1]}"
+    return LeaseLost(f"this {address.service} no longer has the key {address.key!r}: {cause}")

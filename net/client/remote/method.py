@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 from .signature import Signature, parameters_of
 
 if TYPE_CHECKING:
-    from ..recipes.mutex import Fence, LockHandle
+    from ..recipes.mutex import LockHandle
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -68,8 +68,13 @@ class _TakesHeld(Protocol[P, R]):
     def __call__(_, /, self: Any, held: LockHandle, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
+class _BoundWithHeld(Protocol[P, R]):
+    # A unit test passes ``UNFENCED``, while an override may declare only ``LockHandle``.
+    def __call__(self, held: Any, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
 @overload
-def remote(function: _TakesHeld[P, R], /) -> RemoteMethod[P, R, Callable[Concatenate[Fence, P], R]]: ...
+def remote(function: _TakesHeld[P, R], /) -> RemoteMethod[P, R, _BoundWithHeld[P, R]]: ...
 @overload
 def remote(function: Callable[Concatenate[Any, P], R], /) -> RemoteMethod[P, R, Callable[P, R]]: ...
 def remote(function: Callable[..., Any], /) -> Any:
@@ -92,7 +97,8 @@ def remote(function: Callable[..., Any], /) -> Any:
     Errors:
         A ``Rejected`` that the method has created reaches the caller as it is, and promises that the call had
         no effect. Any other exception becomes a ``RemoteError``. So does the rejection of a nested call or
-        command, because the method may have had effects before it.
+        command, because the method may have had effects before it. In a simulated test, a built-in exception
+        other than ``OSError`` counts as a bug, and fails the test even if the caller catches it.
 
     Generators:
         A generator runs at most 256 KiB ahead of its reader. A cancellation is thrown in at the ``yield``,

@@ -71,7 +71,7 @@ class Registration:
         return self.fence is None and self.lease is not None and self.lease.lost
 
     def lose(self, error: Exception) -> None:
-        """Cancel the block, which then raises ``error``. After the body, this does nothing."""
+        """Cancel the block, which then raises ``error``. Once its calls have ended, this does nothing."""
         if self.error is None and not self.has_ended:
             self.error = error
             self.scope.cancel()

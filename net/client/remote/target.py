@@ -12,6 +12,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.remote.caller import Call
 from tercet.core.remote.frames import Outcome
 
+from ...statemachine.declare import Method
 from ..batches import BatchedIterator
 from ..recipes.task_errors import describe_error
 from .calls import AnyMethod, Calls, outcome_label, raise_error_of
@@ -101,8 +102,8 @@ class Target:
         """Return the items of a remote generator, for ``async with``.
 
         The entry waits until the generator has started. The exit cancels it, and waits for it as a cancelled
-        ``call`` does. The entry and the steps raise the errors of ``call``, but a step never ``Unavailable``
-        unless the generator has raised that.
+        ``call`` does. The entry raises the errors of ``call`` that mean that nothing has started, or
+        ``OutcomeUnknown``. A step raises those that follow the start.
 
         Args:
             method: The async generator, taken from its class.
@@ -233,6 +234,8 @@ def _unreadable(method: AnyMethod, key: str, problem: Exception) -> OutcomeUnkno
 
 
 def _raise_for_wrong_method(method: object) -> NoReturn:
+    if isinstance(method, Method):
+        raise TypeError(f"{method.name} belongs to a state machine: write `await db.call(...)`, without `at`")
     if not isinstance(method, RemoteMethod):
         raise TypeError(f"expected a method with @tercet.remote, taken from its class, got {method!r:.100}")
     if method.is_stream:

@@ -234,6 +234,8 @@ async def test_wrong_use_raises_before_anything_is_sent(site: Site) -> None:
         (lambda: target.call(Worker.echo), "missing a required argument"),
         (lambda: target.call(Worker.echo, b"", more=1), "unexpected keyword"),
         (lambda: target.call(Worker.echo, "text"), "declared type"),
+        (lambda: db.call(Worker.whose), r"write `db\.at\(key\)\.call\(Worker"),
+        (lambda: target.call(tercet.query(lambda self: None)), "belongs to a state machine"),
         (lambda: db.at(b"w"), "must be a str"),
         (lambda: db.serve(Worker, "w"), "needs an instance"),
         (lambda: db.serve(object(), "w"), "has no method"),
@@ -252,3 +254,33 @@ async def test_wrong_use_raises_before_anything_is_sent(site: Site) -> None:
     ):
         with pytest.raises(ValueError, match=next(iter(options))):
             db.serve(Worker(), **options)
+
+
+@on_site()
+async def test_history_records_a_call_by_the_name_of_its_method(site: Site) -> None:
+    class Model:
+        total = 0
+
+        def add(self, amount: int) -> int:
+            self.total += amount
+            return self.total
+
+        def fail(self, is_rejection: bool) -> None:
+            raise SoldOut("tea")
+
+    class Counter(Model):
+        @tercet.remote
+        async def add(self, amount: int) -> int:
+            return super().add(amount)
+
+    db = site.callee
+    history = tercet.History()
+    async with db.serve(Counter(), "w"), db.serve(Worker(), "w"), db.serve(Counter(), "another"):
+        for amount in (1, 2):
+            await history.record(site.caller.at("w").call, Counter.add, amount)
+        with pytest.raises(SoldOut):
+            await history.record(site.caller.at("w").call, Worker.fail, True)
+        history.check(Model)
+        await history.record(site.caller.at("another").call, Counter.add, 1)
+    with pytest.raises(tercet.PropertyViolation):
+        history.check(Model)

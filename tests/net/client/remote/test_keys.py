@@ -48,12 +48,22 @@ async def test_takeover_cancels_the_block_and_its_calls(site: Site, successor: s
     await until(lambda: old.running)
     async with getattr(site, successor).serve(Worker("new"), "w", ttl=60):
         assert type(await server.wait(1)) is tercet.LeaseLost
+        assert "another instance has taken it, in the process app" in str(server.outcome)
         assert type(await call.wait(1)) is tercet.OutcomeUnknown
         assert old.cancelled == 1
         await sleep(3)  # the old block's exit must not remove its successor
         for db in (site.caller, site.callee):
             assert await db.at("w").call(Worker.whose) == "new"
         assert await site.caller.served(Worker) == ["w"]
+    assert await site.caller.served(Worker) == []
+
+
+@on_site()
+async def test_deletion_of_its_row_ends_a_block_without_a_word_of_a_successor(site: Site) -> None:
+    server = await site.serve(site.callee, Worker(), "w")
+    await site.caller.delete(prefix=ROWS)
+    assert str(await server.wait(1)).endswith("its lease has ended, or its row was deleted")
+    await sleep(10)
     assert await site.caller.served(Worker) == []
 
 
@@ -70,7 +80,7 @@ async def test_exactly_one_of_simultaneous_blocks_remains(site: Site) -> None:
 
 @on_site("trio")
 async def test_similar_keys_and_other_classes_are_separate(site: Site) -> None:
-    keys = ["a", "a/", "a/b", "a%2Fb", "a0", "a\0", "%25", "é" * 127]
+    keys = ["a", "a/", "a/b", "a%2Fb", "a0", "a\0", "%25", "é" * 90]
     async with AsyncExitStack() as stack:
         for key in keys:
             await stack.enter_async_context(site.callee.serve(Worker(key), key))

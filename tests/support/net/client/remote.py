@@ -17,6 +17,8 @@ import trio
 import tercet
 from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 
+from tests.support.plugins.tiers import costly
+
 LIBRARIES = ("trio", "asyncio", "anyio")
 FOREVER = 500.0
 CANCELLED = (trio.Cancelled, asyncio.CancelledError)
@@ -298,6 +300,7 @@ def on_site(*libraries: str, members: int = 1) -> Callable[[Callable[..., Awaita
         library = inspect.Parameter("library", inspect.Parameter.POSITIONAL_OR_KEYWORD)
         vars(run)["__signature__"] = inspect.Signature([library, *parameters])
         vars(run)["pytestmark"] = list(getattr(test, "pytestmark", ()))
-        return pytest.mark.parametrize("library", libraries or LIBRARIES[:2])(run)
+        first, *others = libraries or LIBRARIES[:2]
+        return pytest.mark.parametrize("library", [first, *map(costly, others)])(run)
 
     return decorate
