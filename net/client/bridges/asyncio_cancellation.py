@@ -388,6 +388,28 @@ class _AnyioCancellation(RepeatedCancellation):
         self._cancel_children([child for parent in parents for child in scan.children(parent)])
 
 
+class _WholeTaskCancellation(_AnyioCancellation):
+    """One for a scope that encloses a whole task. Unlike a block, most such tasks never need one."""
+
+    def __init__(self, task: asyncio.Task[Any], scope: Any) -> None:
+        RepeatedCancellation.__init__(self, task)
+        self._anyio = _imported_anyio()
+        self._cancel_scope = self._inner_scope = scope
+        self._has_exited = True  # the task exits the scope itself
+        self._abandoned = []
+        self._enclosing = None
+
+
+def new_task_scope() -> Any:
+    """In a task, if ``uses_anyio``: return a cancel scope that it must enter, for ``cancellation_of``."""
+    return sys.modules["anyio"].CancelScope()
+
+
+def cancellation_of(task: asyncio.Task[Any], scope: Any) -> RepeatedCancellation:
+    """Return a cancellation for another task, given its ``new_task_scope`` or None."""
+    return RepeatedCancellation(task) if scope is None else _WholeTaskCancellation(task, scope)
+
+
 _INNERMOST_CANCELLATION: Final = ContextVar[_AnyioCancellation | None]("innermost_cancellation", default=None)
 
 

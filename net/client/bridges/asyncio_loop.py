@@ -27,9 +27,9 @@ from tercet.net.world import DetachedConnection, detached
 from ..remote.loop import Driven
 from ..rpc.client import RpcClient
 from .asyncio_cancellation import (
-    RepeatedCancellation,
     UncancellableFuture,
-    open_cancellation,
+    cancellation_of,
+    new_task_scope,
     shield_from_anyio,
     uses_anyio,
 )
@@ -78,8 +78,8 @@ class _Tasks:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        #: Those of the tasks that may enter an AnyIO shield, which a plain cancellation would ignore.
-        self._cancellations: dict[object, RepeatedCancellation] = {}
+        #: The AnyIO scopes of the tasks that may enter a shield, which a plain cancellation would ignore.
+        self._scopes: dict[object, Any] = {}
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], context: Context, name: str) -> object:
         coroutine = self._run_in_scope(run) if uses_anyio() else run()
@@ -88,17 +88,21 @@ class _Tasks:
 
     async def _run_in_scope(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = asyncio.current_task()
-        self._cancellations[task] = open_cancellation()
+        scope = self._scopes[task] = new_task_scope().__enter__()
         try:
             await run()
         finally:
-            self._cancellations.pop(task).stop()
+            del self._scopes[task]
+            try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
+                scope.__exit__(None, None, None)
+            except RuntimeError:
+                pass  # the method has abandoned a scope, or the garbage collector closes the task
 
     def cancel(self, runner: asyncio.Task[None], *, is_urgent: bool) -> None:
         """Cancel a task once, so that its cleanup can wait. Repeat that just before its caller gives up."""
         if self._loop.is_closed():  # the garbage collector closes the block
             return
-        cancellation = self._cancellations.get(runner) or RepeatedCancellation(runner)
+        cancellation = cancellation_of(runner, self._scopes.get(runner))
         cancellation.cancel_once()
         seconds = _URGENT_CLEANUP_SECONDS if is_urgent else SILENCE_SECONDS
         timer = self._loop.call_later(seconds, cancellation.start)
