@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from typing import Final
 
 import trio
 
@@ -20,6 +21,10 @@ from ..encoding import decode
 from ..lease import Lease, LeaseLost, record_loss
 from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue
+
+#: A block begins to watch its key after this long. The read at the exit suffices for a shorter one, and a
+#: longer one misses nothing, because its watch starts at the key's creation.
+WATCH_PAUSE_SECONDS: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +61,7 @@ async def guard_key(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> 
 
     async def watch() -> None:
         with watching:
+            await client.world.clock.sleep(WATCH_PAUSE_SECONDS)
             await _raise_on_loss(client, owned, lease)
 
     async with in_background(watch):
