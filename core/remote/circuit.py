@@ -65,6 +65,30 @@ class Shared:
     #: The tasks that wait for their start or run, also those of closed circuits.
     open_tasks: int = 0
     serials: Iterator[int] = field(default_factory=count)
+    #: That of the last value which has arrived in parts, until the next tick.
+    last_buffer: bytearray | None = None
+
+    def take_buffer(self) -> bytearray:
+        """Return a buffer for parts. A new one would double the cost of a large call, in page faults."""
+        buffer = self.last_buffer or bytearray()
+        self.last_buffer = None
+        try:
+            buffer.append(0)
+        except BufferError:  # its value is still in use
+            return bytearray()
+        return buffer
+
+
+@dataclass(slots=True)
+class _Parts:
+    """The first ``size`` bytes of a value. The rest of ``buffer`` may be left from an earlier one."""
+
+    buffer: bytearray
+    size: int = 0
+
+    def append(self, piece: bytes) -> None:
+        self.buffer[self.size : self.size + len(piece)] = piece
+        self.size += len(piece)
 
 
 class Circuit:
@@ -102,7 +126,7 @@ class Circuit:
         self._ticks_until_due = _ACKNOWLEDGMENT_TICKS
         self._backlog: deque[ValueFrame] = deque()
         self._sent_of_first = 0  # the bytes of the first value in the backlog that were sent as parts
-        self._parts = bytearray()  # those of the next value
+        self._parts: _Parts | None = None  # those of the next value
         self._parts_bytes = 0
 
     # Sending.
@@ -223,12 +247,17 @@ class Circuit:
         self._parts_bytes += len(part.value) + FRAME_BYTES
         if self._parts_bytes > 2 * _JOINED_BYTES_MAX:
             raise ProtocolError(f"a value has more than {_JOINED_BYTES_MAX:,} bytes")
-        self._parts += part.value
+        if self._parts is None:
+            self._parts = _Parts(self._shared.take_buffer())
+        self._parts.append(part.value)
 
     def _joined(self, rest: bytes) -> bytes:
         """Return the value that consists of the received parts and ``rest``, without another copy."""
-        value = self._parts
-        value += rest
-        self._parts = bytearray()
+        parts = self._parts
+        if parts is None:
+            return rest
+        self._parts = None
         self._parts_bytes = 0
-        return cast("bytes", value)  # its readers need only a buffer
+        parts.buffer[parts.size :] = rest
+        self._shared.last_buffer = parts.buffer
+        return cast("bytes", memoryview(parts.buffer))  # its readers need only a buffer

@@ -261,6 +261,7 @@ class Endpoint:
 
     def tick(self, now: float) -> list[Link]:
         """Send pings, and end what is silent or idle. Return the links whose connections must be closed."""
+        self.shared.last_buffer = None
         for caller in list(self._callers.values()):
             if reason := caller.tick(now, self._patience):
                 self._close_caller(caller, reason)

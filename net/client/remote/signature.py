@@ -253,7 +253,7 @@ class Signature:
     def _without_unknown_defaults(self, data: bytes, caller: OtherCaller) -> bytes:
         """Remove the arguments and attributes that only the caller has. Each must have its default."""
         own = self._types.description.values
-        values = as_plain(data)
+        values = as_plain(bytes(data))
         sender = Typed(Shape("record", dict(caller.parameters)))
         unknown = list(unknown_attributes("", values, sender, Typed(Shape("record", own))))
         # If ``euros=10`` has become ``cents=500``, an argument that equals the old default must not vanish.
