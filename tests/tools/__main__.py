@@ -20,6 +20,7 @@ from tests.support.paths import TOOLS
 _SEARCHES: Final = {
     "bench": ("bench.commands:bench", "Benchmark Tercet and etcd side by side."),
     "features": ("bench.features.command:main", "Time each feature on each interface, and its peers."),
+    "calls": ("bench.calls.command:main", "Compare calls between processes with NATS and grpcio."),
     "service": ("bench.service.command:main", "Compare reads, commands and jobs with PostgreSQL."),
     "loads": ("bench.loads:main", "Compare ordinary loads with earlier commits, in virtual time."),
     "failover": ("bench.commands:failover", "Measure how soon goodput returns after the leader fails."),

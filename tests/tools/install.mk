@@ -31,7 +31,7 @@ LOWEST_DEV := 'anyio>=4.7' 'pydantic>=2.12' 'pytest-timeout>=2.3' 'pytest-trio>=
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 
-.PHONY: software bytecode lowest-versions debian-basic debian debootstrap ssh tools etcd-tools
+.PHONY: software bytecode lowest-versions debian-basic debian debootstrap nats ssh tools etcd-tools
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -81,6 +81,9 @@ debian: debian-basic
 
 debootstrap:
 	@$(call apt-install,debootstrap ip pgrep,debootstrap iproute2 procps)
+
+nats:
+	@$(call apt-install,nats-server,nats-server)
 
 ssh:
 	@$(call apt-install,ssh,openssh-client)
@@ -210,11 +213,11 @@ $(VENV)/pgqueuer/.installed: tests/tools/install.mk constraints.txt | $(VENV)/.d
 		--target $(@D)/site-packages asyncpg==0.32.0 pgqueuer==1.6.0
 	@touch $@
 
-# The clients with which `features` compares Tercet's. They use the environment's grpcio and protobuf.
+# The clients with which `features` and `calls` compare Tercet's. They use the environment's grpcio and protobuf.
 $(VENV)/peers/.installed: tests/tools/install.mk | $(VENV)/.dev-installed
 	rm -rf $(@D)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $(@D)/site-packages \
-		aetcd==1.0.0 etcd-sdk-python==0.0.7
+		aetcd==1.0.0 etcd-sdk-python==0.0.7 nats-py==2.17.0
 	@touch $@
 
 # The compiler has its own environment, so that an update of constraints.txt does not change its output.

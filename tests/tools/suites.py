@@ -69,7 +69,7 @@ def _pytest_command(group: click.Group) -> Callable[[Callable[..., None]], click
 @_pytest_command(suites)
 def test_nightly(arguments: Arguments) -> None:
     """The long searches, which CI does not run."""
-    make("software", f"{VENV}/pgqueuer/.installed", f"{VENV}/peers/.installed")
+    make("software", "nats", f"{VENV}/pgqueuer/.installed", f"{VENV}/peers/.installed")
     # A default search with members can take 5 CPU minutes, and a worker may get only half a core.
     timeout = os.environ.get("TEST_TIMEOUT", "1800")
     run_pytest(f"{_PARALLEL} --tier=nightly --timeout={timeout}", arguments)

@@ -36,6 +36,7 @@ class Node:
             subprocess.Popen(argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
         stack.callback(self._process.kill)
+        self.pid = self._process.pid
 
     def call(self, method: str, *arguments: object) -> Any:
         """Return the result of a method. Raise ``ClickException`` if the node exits or does not respond."""

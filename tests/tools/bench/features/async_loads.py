@@ -12,9 +12,11 @@ import anyio
 import tercet
 from tercet import Client
 
+from .callee import KEY, serving
 from .catalog import REPEATS, STORED, VALUE, VIEWED, key_of
 from .shop import Shop, Sold, steps
 from .stopwatch import Stopwatch
+from tests.tools.bench.calls.loads import Service
 
 
 async def listing(db: Client, size: int, measured: Stopwatch) -> None:
@@ -149,6 +151,27 @@ async def spread(db: Client, size: int, measured: Stopwatch) -> None:
     with measured:
         async with db.spread("tasks", sorted(waiting), run):
             await have_started.wait()
+
+
+async def serve(db: Client, size: int, measured: Stopwatch) -> None:
+    await _hold(lambda: db.serve(Service(), "served"), size, measured)
+
+
+async def call(db: Client, size: int, measured: Stopwatch) -> None:
+    data = bytes(size)
+    async with serving():
+        await db.at(KEY).call(Service.size, b"")
+        with measured:
+            for _ in range(REPEATS):
+                assert await db.at(KEY).call(Service.size, data) == size
+
+
+async def stream(db: Client, size: int, measured: Stopwatch) -> None:
+    async with serving():
+        await db.at(KEY).call(Service.size, b"")
+        with measured:
+            async with db.at(KEY).stream(Service.lines, size) as lines:
+                assert len([line async for line in lines]) == size
 
 
 async def command(db: Client, size: int, measured: Stopwatch) -> None:

@@ -11,9 +11,11 @@ from itertools import islice
 import tercet
 from tercet import SyncClient
 
+from .callee import KEY, serving_in_thread
 from .catalog import REPEATS, STORED, VALUE, VIEWED, key_of
 from .shop import Shop, Sold
 from .stopwatch import Stopwatch
+from tests.tools.bench.calls.loads import Service
 
 
 def listing(db: SyncClient, size: int, measured: Stopwatch) -> None:
@@ -118,6 +120,22 @@ def queue(db: SyncClient, size: int, measured: Stopwatch) -> None:
         for number in range(size):
             with items.take() as item:
                 assert item.value == str(number)
+
+
+def call(db: SyncClient, size: int, measured: Stopwatch) -> None:
+    data = bytes(size)
+    with serving_in_thread():
+        db.at(KEY).call(Service.size, b"")
+        with measured:
+            for _ in range(REPEATS):
+                assert db.at(KEY).call(Service.size, data) == size
+
+
+def stream(db: SyncClient, size: int, measured: Stopwatch) -> None:
+    with serving_in_thread():
+        db.at(KEY).call(Service.size, b"")
+        with measured, db.at(KEY).stream(Service.lines, size) as lines:
+            assert len(list(lines)) == size
 
 
 def command(db: SyncClient, size: int, measured: Stopwatch) -> None:

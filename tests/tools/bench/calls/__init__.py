@@ -1,0 +1,1 @@
+"""The CPU time of calls between two processes, compared with NATS and grpcio."""
