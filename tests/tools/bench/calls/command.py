@@ -104,7 +104,9 @@ def measure(names: Sequence[str], rounds: int, scale: float = 1.0) -> dict[str, 
         for _ in range(rounds):
             for key, load in LOADS.items():
                 for name, system in systems.items():
-                    count = round(load.count * scale * (_GRPC_SHARES.get(key, 1) if name == "grpcio" else 1))
+                    count = round(
+                        load.repeats * scale * (_GRPC_SHARES.get(key, 1) if name == "grpcio" else 1)
+                    )
                     if seconds := system.caller.call("sample", key, count, system.other_pids):
                         samples[name][key].append(seconds * 1e6)
     return {name: {key: median(values) for key, values in loads.items()} for name, loads in samples.items()}

@@ -21,7 +21,7 @@ LARGE: Final = os.urandom(1_000_000)
 
 class Load(NamedTuple):
     title: str
-    count: int  # of calls or items
+    repeats: int  # calls or items
 
 
 LOADS: Final = {

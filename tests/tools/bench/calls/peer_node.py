@@ -78,6 +78,7 @@ class _NatsStub:
         return decode((await self._client.request(_SUBJECT, encode(["state"]), _TIMEOUT_SECONDS)).data)
 
     async def count_lines(self, count: int) -> int:
+        """Subscribe to an inbox, and ask the callee to publish the lines there."""
         seen = 0
         has_all = asyncio.Event()
 
@@ -112,6 +113,7 @@ async def _run_nats(role: str, address: str) -> None:
     hanging: list[asyncio.Task[None]] = []
 
     async def handle(message: Any) -> None:
+        """Run a request in the subscription's own task, as programs of NATS do."""
         name, *arguments = decode(message.data)
         if name == "hang":
             hanging.append(asyncio.create_task(service.hang()))
