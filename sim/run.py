@@ -223,6 +223,7 @@ class _SimClientContext:
                 request_timeout=request_timeout,
                 login=login,
             )
+            client.attach_locally = partial(running.relay.attach_locally, "")
             try:
                 await member.world.clock.sleep(0.001)  # lasts while the member is paused
                 async with client:

@@ -14,6 +14,7 @@ from tercet.net.common.user_input import split_list
 from tercet.sim.faults.catalog import KINDS, parse_kinds, require_campaign_kinds
 
 from ..workloads.features.machines.mirrors import MIRRORS
+from ..workloads.features.remote.workload import REMOTE_CALLS
 from ..workloads.registry import features_of, main_of, parse_workloads, require_workloads
 from .lasting import LASTING_FAULTS, LASTING_WORKLOADS, MEMBERS_MIN
 from .plan import FOUNDING_FAULTS, NODES_MAX
@@ -91,13 +92,14 @@ def parse_constraints(
         constraints = _for_workload_file(constraints)
 
     has_enough_members = not sizes or max(sizes) >= MEMBERS_MIN
-    has_light_load = main in ("", *LASTING_WORKLOADS) and set(constraints.features) <= {MIRRORS}
+    has_light_load = main in ("", *LASTING_WORKLOADS) and set(constraints.features) <= {MIRRORS, REMOTE_CALLS}
     if has_enough_members and has_light_load and seconds is None:
         return constraints
     if constraints.only.get("lasting"):
         raise ValueError(
             f"a lasting fault needs at least {MEMBERS_MIN} members, has its own duration, and runs only with "
-            f"one of the workloads {', '.join(LASTING_WORKLOADS)}, and optionally {MIRRORS}"
+            f"one of the workloads {', '.join(LASTING_WORKLOADS)}, and optionally {MIRRORS} and "
+            f"{REMOTE_CALLS}"
         )
     return constraints.with_only(lasting=())
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
@@ -32,6 +32,8 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.backend import DEFRAGMENT_STEP_NS
 
 from ..workloads.features.machines.mirrors import MirrorBounds
+from ..workloads.features.remote.nodes import PROBE_SECONDS
+from ..workloads.features.remote.workload import CallBounds
 from ..workloads.framework_progress import PAUSE_SECONDS, SETUP_SECONDS, FrameworkBounds
 from ..workloads.progress import PROBE_BYTES, Bounds, BulkLoad
 
@@ -94,6 +96,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
         faulty: The members that may serve no client.
         framework: The bounds of the application; None if the run has none.
         mirrors: The bounds of the workload ``mirrors``; None if the run lacks it.
+        calls: The bounds of the workload ``remote-calls``; None if the run lacks it.
         load: The bulk writer, or None.
         knobs: Override those of the plan.
         options: ``MemberConfig`` fields for all members.
@@ -108,6 +111,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     faulty: tuple[str, ...] = ()
     framework: FrameworkBounds | None = None
     mirrors: MirrorBounds | None = None
+    calls: CallBounds | None = None
     load: BulkLoad | None = None
     knobs: Mapping[str, int] = {}
     options: Mapping[str, Any] = {}
@@ -406,11 +410,16 @@ def _lead_by_first(members: tuple[str, ...]) -> Fault:
     return Fault(0, "move-leader", targets=members[:1])
 
 
+def _ttl_for(conditions: Conditions) -> int:
+    """Return the seconds of a lease that a healthy node can renew in time."""
+    election_seconds = conditions.options.get("election_timeout_ms", 1000 * _ELECTION_SECONDS) / 1000
+    return ceil(max(3 * election_seconds, conditions.bounds.write_seconds))
+
+
 def _with_framework(conditions: Conditions) -> Conditions:
     """Add the application, derive its bounds, and delay the faults until its nodes have their tasks."""
     bounds = conditions.bounds
-    election_seconds = conditions.options.get("election_timeout_ms", 1000 * _ELECTION_SECONDS) / 1000
-    ttl = ceil(max(3 * election_seconds, bounds.write_seconds))
+    ttl = _ttl_for(conditions)
     # The longest operation is a short job: its submission, its assignment, its command, and the event.
     gap_seconds = PAUSE_SECONDS + 4 * bounds.write_seconds + bounds.failover_seconds
     if conditions.faulty:
@@ -449,6 +458,24 @@ def with_mirrors(conditions: Conditions) -> Conditions:
             gap_seconds=gap_seconds, max_age=max_age, call_seconds=call_seconds, faulty=conditions.faulty
         ),
     )
+
+
+def with_calls(conditions: Conditions) -> Conditions:
+    """Add the bounds of the workload ``remote-calls``, and extend the run until calls can exceed them."""
+    bounds = conditions.bounds
+    ttl = _ttl_for(conditions)
+    # The slowest key is one of ``spread``: a lease, a listing, a claim, and the row of its instance.
+    gap_seconds = PROBE_SECONDS + 4 * bounds.write_seconds + bounds.failover_seconds
+    if conditions.faulty:
+        gap_seconds += _UNFIT_SECONDS + ttl
+    last_change_seconds = max(conditions.start_seconds, conditions.faults[-1].at / 1000)
+    seconds = ceil(max(conditions.seconds, last_change_seconds + gap_seconds + 1))
+    if bounds.may_be_full:  # a full cluster gives no key an owner
+        gap_seconds = inf
+        seconds = ceil(conditions.seconds)
+    call_seconds = max(_CALL_SECONDS, bounds.write_seconds)
+    calls = CallBounds(gap_seconds=gap_seconds, ttl=ttl, call_seconds=call_seconds, faulty=conditions.faulty)
+    return replace(conditions, seconds=seconds, calls=calls)
 
 
 #: The lasting faults by name, in the order in which a default campaign uses them. The first seven have

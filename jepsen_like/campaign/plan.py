@@ -52,6 +52,7 @@ from ..checkers.watch import without_progress
 from ..history.format import History
 from ..workloads.accepted_errors import find_unjustified_no_space
 from ..workloads.features.machines.mirrors import MIRRORS, lasting_mirrors
+from ..workloads.features.remote.workload import REMOTE_CALLS, lasting_remote_calls
 from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
 from ..workloads.fixed_rate.kinds import LOAD_KINDS, PEER_LATENCY_MS, with_full_throughput
 from ..workloads.framework_progress import framework_workload
@@ -72,7 +73,7 @@ from ..workloads.registry import (
 from ..workloads.user import UserWorkload
 from .explanations import explain_verdict
 from .failure_timeline import FailureTimeline
-from .lasting import Conditions, conditions_of, with_mirrors
+from .lasting import Conditions, conditions_of, with_calls, with_mirrors
 
 if TYPE_CHECKING:
     from tercet.sim.story.recorder import ClusterRecorder
@@ -185,6 +186,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         if not self.lasting:
             return None
         conditions = conditions_of(self.lasting, self.seed, self.nodes)
+        if REMOTE_CALLS in self.workloads:
+            conditions = with_calls(conditions)
         return with_mirrors(conditions) if MIRRORS in self.workloads else conditions
 
     @property
@@ -529,6 +532,8 @@ def workload_for(plan: Plan) -> Clients:
         period = (conditions.start_seconds, bounded_seconds)
         if conditions.mirrors is not None:
             features[plan.features.index(MIRRORS)] = lasting_mirrors(conditions.mirrors, *period)
+        if conditions.calls is not None:
+            features[plan.features.index(REMOTE_CALLS)] = lasting_remote_calls(conditions.calls, *period)
         features.append(progress_workload(conditions.bounds, conditions.load, *period))
         if conditions.framework is not None:
             features.append(framework_workload(conditions.framework, *period))

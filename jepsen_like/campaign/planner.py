@@ -35,6 +35,7 @@ from tercet.sim.faults.client_faults import client_names, generate_client_faults
 from tercet.sim.faults.knobs import KNOBS, generate_knobs
 from tercet.sim.faults.runbooks import PEERS_RUNBOOKS, RUNBOOKS, VOTERS_MIN
 
+from ..workloads.features.remote.workload import REMOTE_CALLS
 from ..workloads.fixed_rate.driver import FIXED_RATE, Loads
 from ..workloads.fixed_rate.kinds import LOAD_KINDS
 from ..workloads.pacing import Pacing
@@ -555,6 +556,10 @@ _DRAWN: Final = {
 }
 _SPREAD: Final = [name for name in _DRAWN if name.startswith("spread")]
 _FEATURES: Final = [name for name in _DRAWN if WORKLOADS[name].is_feature and name not in _SPREAD]
+#: Each run has one of these. The class of ``remote-calls`` has only a presence table, and does not count.
+_MACHINES: Final = [
+    name for name in _FEATURES if "machines" in WORKLOADS[name].options and name != REMOTE_CALLS
+]
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
 _BACKEND_ERRORS: Final = (
     "disk-errors:committer.commit.before",
@@ -602,9 +607,9 @@ TABLE: Final[Mapping[str, Mapping[str, Row]]] = {
     "pattern": _PATTERNS,
     "size": {"3": Row(weight=10), "1": Row(weight=2), "5": Row(), "2": Row()},
     "main": {name: row for name, row in _DRAWN.items() if not WORKLOADS[name].is_feature},
-    "machine": {name: _DRAWN[name] for name in _FEATURES if "machines" in WORKLOADS[name].options},
+    "machine": {name: _DRAWN[name] for name in _MACHINES},
     "spread": {"": Row(weight=len(_SPREAD)), **dict.fromkeys(_SPREAD, Row())},
-    "feature": {name: _DRAWN[name] for name in _FEATURES if "machines" not in WORKLOADS[name].options},
+    "feature": {name: _DRAWN[name] for name in _FEATURES if name not in _MACHINES},
     # This workload needs simulated threads, which about double the CPU time of a run.
     "bridges": {"": Row(weight=30), "client-bridges": Row()},
     "load": {name: Row(weight=2 if name in ("commands", "timers", "events") else 1) for name in LOAD_KINDS},

@@ -26,6 +26,7 @@ from . import (
     raft_reads,
     raft_stability,
     raft_votes,
+    remote_calls,
     repair,
     shared_limits,
     slowness,
@@ -46,7 +47,7 @@ MUTATIONS: dict[str, Mutation] = {
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
         deferred_work, liveness, shared_limits, slowness, bridges, health, backlog, spread, jobs,
-        repair, mirrors,
+        repair, mirrors, remote_calls,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -37,7 +37,7 @@ def open_range_end(features: Collection[str]) -> str:
     """Return the end of a range that includes all keys from its start, next to these feature workloads."""
     # The lock of a named subscription is below ``machine/``, and the main workload's model must not see it.
     # The same holds for the rows of ``Client.spread``.
-    with_later_keys = {"framework", "machine-client", "spread", "spread-table", "upgrades"}
+    with_later_keys = {"framework", "machine-client", "remote-calls", "spread", "spread-table", "upgrades"}
     return "\0" if with_later_keys.isdisjoint(features) else PREFIX_END
 
 

@@ -86,7 +86,7 @@ class ClientGroup:
         #: The exceptions of the tasks and of the body. The first one cancels all others.
         self.errors: list[Exception] = []
         self._nursery = nursery
-        self._awaited = "its first step"  # describes what the body waits for
+        self.awaited = "its first step"  # describes what the body waits for
         self._steps_begun = 0
 
     def start(self, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
@@ -108,7 +108,7 @@ class ClientGroup:
 
     def begin_step(self, what: str) -> None:
         """Restart the deadline. ``what`` completes the sentence "A client still waits for ..."."""
-        self._awaited = what
+        self.awaited = what
         self._steps_begun += 1
 
     async def until(self, what: str, condition: Callable[[], object]) -> None:
@@ -201,7 +201,7 @@ class ClientGroup:
     def _stall_anomaly(self) -> Anomaly:
         """Return the anomaly for a missed deadline. It names the calls that outlasted the last wait."""
         feature = self.feature
-        text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._awaited}"
+        text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self.awaited}"
         last_wait_began_ns = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
         stuck_calls = sorted(invoked for invoked in feature.pending_calls if invoked < last_wait_began_ns)
         return Anomaly(text, *stuck_calls, violates="progress", objects=feature.involved())

@@ -16,6 +16,8 @@ It signals a real process: lifespan
 
 It sends no request: Client.metrics
 
+It runs when the workload remote-calls is imported, before the recording starts: presence remote
+
 It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 
@@ -61,4 +63,4 @@ Not exercised yet: >
   connect_sync SyncClient.mirror
 
 It only raises TypeError: >
-  Attempt.conditions Attempt.is_held SyncClient.spread SyncClient.work
+  Attempt.conditions Attempt.is_held SyncClient.serve SyncClient.spread SyncClient.work

@@ -44,7 +44,7 @@ EXEMPT = {
 WORKLOAD_ROWS = (
     ("client-api", "client-transactions", "client-leases", "watchers"),
     ("election", "semaphore", "barriers", "registries", "jobs"),
-    ("mirrors",),
+    ("mirrors", "remote-calls"),
     ("lock", "queues", "spread", "machine-client", "members"),
 )
 

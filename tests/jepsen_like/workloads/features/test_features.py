@@ -328,6 +328,7 @@ def test_every_feature_has_a_planted_bug() -> None:
     elsewhere.append("client-bridges")  # see test_client_bridges.py
     elsewhere += ["spread", "spread-table"]  # see test_spread_bugs.py
     elsewhere += ["mirrors"]  # see test_mirror_bugs.py
+    elsewhere += ["remote-calls"]  # see test_remote_call_bugs.py
     elsewhere += ["jobs"]  # see test_job_bugs.py
     assert sorted([*BUGS, *elsewhere]) == sorted(workload_names(features=True))
 
