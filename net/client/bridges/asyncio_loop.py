@@ -286,6 +286,10 @@ class AsyncioLoop:
         self._is_flush_due = False
         self._driver.flush()
 
+    def call_soon(self, function: Callable[[], object]) -> None:
+        if not self._loop.is_closed():
+            self._loop.call_soon(function)
+
     def check_cancelled(self) -> Awaitable[None]:
         return _DONE if self._bridge.is_caller_undisturbed() else self._raise_disturbance()
 

@@ -27,6 +27,8 @@ from .signature import Mismatch, OtherCaller, read_declaration
 
 #: The tasks that begin in one iteration of the loop. An embedded member shares that loop.
 STARTS_MAX: Final = 64
+#: Likewise for the tasks that are cancelled, as after the loss of a caller with thousands of calls.
+CANCELS_MAX: Final = 256
 #: A generator whose timeouts end this many waits for its reader in a row then waits regardless of them.
 _OVERRUNS_MAX: Final = 4
 #: Of the equal errors of one method, one is logged in this many seconds.
@@ -111,6 +113,7 @@ class Host:
         self._loop = driver.loop
         self._starting: dict[Task, Instance] = {}  # spawned, and not yet running
         self._running: dict[Task, Instance] = {}
+        self._postponed: list[Task] = []  # running, and to be cancelled in the next iterations
         self._logged: dict[tuple[str, tuple[str, ...]], tuple[float, int]] = {}  # the time, and errors since
 
     @asynccontextmanager
@@ -168,6 +171,24 @@ class Host:
         if instance := self._starting.pop(task, None):
             self._end(task, instance, Outcome.ABSENT, b"")
         elif instance := self._running.get(task):
+            is_one_of_many = len(self._driver.endpoint.shared.cancelled) >= CANCELS_MAX
+            # A generator that waits for its reader is woken anyway, and must then get the cancellation.
+            if is_one_of_many and instance.is_open and not task.waiters:
+                self._postponed.append(task)
+                if len(self._postponed) == 1:
+                    self._loop.call_soon(self._cancel_postponed)
+            else:
+                self._cancel_running(task)
+
+    def _cancel_postponed(self) -> None:
+        for task in self._postponed[:CANCELS_MAX]:
+            self._cancel_running(task)
+        del self._postponed[:CANCELS_MAX]
+        if self._postponed:
+            self._loop.call_soon(self._cancel_postponed)
+
+    def _cancel_running(self, task: Task) -> None:
+        if instance := self._running.get(task):
             is_lost = instance.is_lost or (instance.held is not None and instance.held.lease.lost)
             instance.group.cancel(task.runner, is_urgent=is_lost)
 

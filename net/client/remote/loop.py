@@ -65,6 +65,9 @@ class Loop(Protocol):
     def flush_soon(self) -> None:
         """Call ``driver.flush`` once the tasks that can run now have run."""
 
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the next iteration of the loop. A closed Trio client calls it at once."""
+
     def check_cancelled(self) -> Awaitable[None]:
         """Raise a cancellation that is due, before a request is sent for the current task."""
 

@@ -90,6 +90,16 @@ class TrioLoop:
             self._is_flush_due = True
             self._flusher.wake()
 
+    def call_soon(self, function: Callable[[], object]) -> None:
+        async def call() -> None:
+            function()
+
+        tasks = self._client.connector.tasks
+        if tasks.is_cancelled:
+            function()
+        else:
+            tasks.start_soon(call)
+
     def is_cancellation(self, error: BaseException) -> bool:
         return isinstance(error, trio.Cancelled)
 

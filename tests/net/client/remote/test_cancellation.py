@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 import tercet
+from tercet.net.client.remote import hosting
 
 from tests.support.net.client.remote import (
     CANCELLED,
@@ -217,3 +218,24 @@ async def test_blocked_loop_of_a_caller_counts_as_its_loss(site: Site) -> None:
     assert not worker.running
     assert type(await job.wait(1)) is tercet.OutcomeUnknown
     assert await site.caller.at("w").call(Worker.whose) == ""
+
+
+@on_site()
+async def test_loss_of_a_caller_with_many_calls_lets_other_tasks_run(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An embedded member shares the loop, and would miss its heartbeats."""
+    monkeypatch.setattr(hosting, "CANCELS_MAX", 4)
+    worker = Worker()
+    async with site.callee.serve(worker, "w"):
+        for _ in range(40):
+            site.start(site.caller.at("w").call, Worker.work, FOREVER, 1)
+        await until(lambda: worker.running == 40)
+        driver = site.callee._side().driver
+        driver.remove_link(driver.endpoint.link)
+        counts = [0]
+        while counts[-1] < 40:
+            await sleep(0)
+            counts.append(worker.cancelled)
+            assert counts[-1] - counts[-2] <= 12
+            assert len(counts) < 40, "the cancellations wait for the cleanups of earlier tasks"
