@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tercet.jepsen_like.campaign.constraints import parse_constraints
-from tercet.jepsen_like.campaign.plan import run_plan
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.workloads.features.remote import workload
 from tercet.jepsen_like.workloads.features.remote.ledger import (
@@ -91,6 +91,17 @@ def test_workload_finds_a_cancelled_step_that_loses_an_item(
 def test_task_that_its_own_host_delays_causes_no_false_alarm(fault: Fault) -> None:
     outcome, _ = run_plan(small_plan(seed=1, seconds=12.0, schedule=(fault,)))
     assert outcome.faults_fired[fault.kind] == 1
+    assert outcome.verdict == "valid", outcome.reason
+
+
+@pytest.mark.nightly
+def test_class_that_waits_for_a_member_causes_no_false_alarm() -> None:
+    """The member fails before the cluster has the apply version of presence tables."""
+    workloads = ("register", "remote-calls")
+    plan = Plan(
+        seed=174008, seconds=25.0, clients=2, workloads=workloads, pause_ms=1500, lasting="member-down"
+    )
+    outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from tercet.core.remote.keys import address_of, end_of, service_prefix
+from tercet.core.rpc_errors import RpcError
 from tercet.net.client.remote.presence import presence
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
@@ -43,7 +44,10 @@ async def find_difference(feature: FeatureClient) -> str:
     for row in rows.kvs:
         if row.lease and (address := address_of(row.key)):
             served[address.key] = row.create_revision
-    online, noticed = await feature.expect_ok("tables", partial(feature.db.call, Attendance.tables))
+    tables = await feature.request("tables", partial(feature.db.call, Attendance.tables))
+    if isinstance(tables, RpcError):  # a member that has been down since the founding holds up the class
+        return f"the class with the presence table: {tables}"
+    online, noticed = tables
     if online != served:
         return f"the presence table {online} to equal the served keys {served}"
     if noticed != online:
