@@ -202,7 +202,7 @@ def test_class_waits_for_the_upgrade_while_the_former_one_serves() -> None:
             assert (env.cluster.leader(), await db.call(Without.runs)) == ("n3", {})
             restart(env, "n3", **options(Fleet))
             await trio.sleep(5)
-            with pytest.raises(tercet.Rejected, match="waits for apply version 13: .* upgrade any"):
+            with pytest.raises(tercet.Rejected, match=r"waits for apply version 13: .* upgrade any"):
                 await db.call(Fleet.set_failing, False)
             restart(env, "n3", max_apply_version=0)
             await wait_for(lambda: db.call(Fleet.tokens), {"a": 2})
