@@ -124,7 +124,7 @@ def restore(nodes: Sequence[Node], snapshot: Path) -> None:
 
 def restart_members_under_short_calls(site: Site, nodes: Sequence[Node]) -> None:
     client = site.request("calls", [worker for node in nodes for worker in site.workers(node)])
-    client.expect("returned")
+    wait_until("the first rounds", lambda: len(client.output.splitlines()) > 4)
     for node in nodes:
         node.stop()
         start_all([node], SECRET)

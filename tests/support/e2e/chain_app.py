@@ -56,11 +56,12 @@ async def open_chain(request: Request) -> StreamingResponse:
 
 
 async def call_forever(request: Request) -> StreamingResponse:
-    """Keep a short call to each of the workers open, and send a line for each round."""
+    """Keep short calls to each of the workers open, and send a line for each round."""
+    keys = _keys(request) * 20  # so many that this worker soon dials the members of the others
 
     async def lines() -> AsyncIterator[str]:
         while True:
-            calls = [request.state.db.at(key).call(Worker.nap) for key in _keys(request)]
+            calls = [request.state.db.at(key).call(Worker.nap) for key in keys]
             errors = list(filter(None, await asyncio.gather(*calls, return_exceptions=True)))
             yield f"failed: {errors}\n" if errors else "returned\n"
 
