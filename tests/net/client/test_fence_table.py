@@ -137,6 +137,7 @@ def test_serve_takes_its_key_only_while_its_held_is_valid(kind: str) -> None:
                     await settle()
                 await settle()
                 expected = [tercet.LeaseLost, "inside"] if loss == "none" else ["inside", tercet.Conflict]
+                holder.released.set()  # or its shielded body would keep a failure from ending the test
                 assert states(present, new) == expected, (loss, attempt)
             holder.released.set()
             nursery.cancel_scope.cancel()

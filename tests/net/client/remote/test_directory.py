@@ -165,6 +165,23 @@ async def test_row_that_serve_has_not_written_is_no_instance(env: RecipeEnv) -> 
     assert states(block, successor) == [tercet.LeaseLost, "inside"]
 
 
+@recipe_test
+async def test_row_without_a_lease_keeps_nobody_from_its_key(env: RecipeEnv) -> None:
+    await env.other.put("tercet/serve/Worker/w/" + "0" * 16 + "-1", "held but without a lease")
+    with env.client.delaying("Range"):  # so the first attempt fails, and reads that row
+        assert (await env.enter(env.db.serve(Worker(), "w"))).state == "inside"
+
+
+@recipe_test
+async def test_no_method_starts_with_a_held_that_is_known_to_be_lost(env: RecipeEnv) -> None:
+    await env.enter(env.db.serve(Worker(), "keeps the lease"))
+    owner = await env.enter(env.db.serve(Worker(), "owner"))
+    await env.enter(env.db.serve(Worker(), "w", held=owner.handle))
+    await owner.leave()
+    with pytest.raises(tercet.Unavailable):
+        await env.other.at("w").call(Worker.whose)
+
+
 def test_changes_that_were_compacted_during_an_outage_are_noticed() -> None:
     async def test(env: ClusterEnv) -> None:
         async def take_over(db: tercet.Client) -> None:
