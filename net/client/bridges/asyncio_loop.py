@@ -82,7 +82,7 @@ class _Tasks:
         self._scopes: dict[object, Any] = {}
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], context: Context, name: str) -> object:
-        coroutine = self._run_in_scope(run) if uses_anyio() else run()
+        coroutine = self._run_in_scope(run) if context.run(uses_anyio) else run()
         # The loop's task factory might start the task eagerly, before its caller has recorded it.
         return asyncio.Task(coroutine, loop=self._loop, name=name, context=context.copy())
 

@@ -213,10 +213,13 @@ class Directory:
                 with self._client.world.clock.timeout(CACHE_SECONDS):
                     async for batch in watch:
                         backoff.reset()
-                        # A takeover writes the successor's row after it has deleted the other one.
-                        losers = [self._apply(event.kv) for event in batch.events]
-                        for owner in filter(None, losers):
-                            owner.lose(_lost(owner.address, self._routes.get(owner.address.key)))
+                        self._apply_all([event.kv for event in batch.events])
+
+    def _apply_all(self, rows: list[KeyValue[bytes]]) -> None:
+        # A takeover writes the successor's row after it has deleted the other one.
+        losers = [self._apply(row) for row in rows]
+        for owner in filter(None, losers):
+            owner.lose(_lost(owner.address, self._routes.get(owner.address.key)))
 
     def _apply(self, row: KeyValue[bytes]) -> Owner | None:
         """Apply one event, and return the instance that it has ended. The row of a deletion has no lease."""
