@@ -245,6 +245,8 @@ class Party:
         last = self._prepare(to, "follow")
         async with AsyncExitStack() as stack:
             witnesses = [await stack.enter_async_context(self._open(to, *first))]
+            # The error of another call must not reach the check of the first one.
+            stack.enter_context(suppress(TercetError))
             async with in_background(wait):
                 while record.callee is None and not record.has_ended:
                     await self.clock.sleep(_POLL_SECONDS)
