@@ -9,8 +9,9 @@ yields to the Raft task after ``YIELD_SECONDS``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Final, NamedTuple, cast
 
@@ -88,6 +89,7 @@ class Relay:
         self._dialed: dict[int, Port | None] = {}  # by member; None while its task has no link
         self._is_flushing = False
         self._nursery: trio.Nursery | None = None
+        self._context: Context  # of ``run``
         self._first_port = Waker()
         world.probe.add_source(self._samples)
 
@@ -103,11 +105,18 @@ class Relay:
 
     async def run(self) -> None:
         """Keep the links alive until cancelled."""
+        self._context = copy_context()
         async with trio.open_nursery() as self._nursery:
             try:
                 await self._tick_forever()
             finally:
                 self.router.is_stopping = True
+
+    def _start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Start a task with the member's context variables. The caller may be a task of the program."""
+        assert self._nursery is not None
+        start_soon: Callable[..., None] = self._nursery.start_soon
+        self._context.run(start_soon, task)
 
     async def _tick_forever(self) -> None:
         while True:
@@ -159,7 +168,7 @@ class Relay:
             raise ConnectionRefusedError("the member is stopping")
         port = self.router.add_endpoint(endpoint_id(secret), common_name)
         pipe = LocalPipe()
-        self._nursery.start_soon(self._run_port, port, self._register(port, pipe))
+        self._start_soon(partial(self._run_port, port, self._register(port, pipe)))
         return pipe.other
 
     async def _welcome(self, connection: Connection, received: bytes) -> Hello | None:
@@ -183,7 +192,7 @@ class Relay:
         for member_id in self._peers.peers:
             if self._nursery is not None and member_id not in self._dialed and self._needs_link(member_id):
                 self._dialed[member_id] = None
-                self._nursery.start_soon(self._keep_link, member_id)
+                self._start_soon(partial(self._keep_link, member_id))
 
     def _needs_link(self, member_id: int) -> bool:
         router = self.router

@@ -10,7 +10,6 @@ from typing import Any
 
 from tercet.net.client.rpc.channel import Call
 from tercet.net.embed.in_process import StreamingCall, UnaryCall
-from tercet.net.server.relay import Relay
 
 from ..cluster import IS_IN_MEMBER
 from ..engine.engine import SECOND
@@ -77,12 +76,7 @@ def observing_local_calls(nemesis: TestbedNemesis, calls: list[LocalCall]) -> It
             nemesis.on_local_call("return", call.path, local_call.request)
         original(call, message)
 
-    def dial_members(original: Callable[[Relay], None], relay: Relay) -> None:
-        """A program's first call starts the tasks of its member's links, which inherit its context."""
-        _call_in_member(partial(original, relay))
-
     with ExitStack() as stack:
-        stack.enter_context(wrapped(Relay, "_dial_members", dial_members))
         for kind in (UnaryCall, StreamingCall):
             stack.enter_context(wrapped(kind, "send", send))
             stack.enter_context(wrapped(kind, "put", put))
