@@ -94,7 +94,10 @@ class Calls:
         """Raise the error of a call that has not started, unless another attempt may succeed in time."""
         driver = self.driver
         if call is None:
-            reason = "no process serves that key" if directory.revision else "no member has listed the keys"
+            is_loaded = directory.revision > 0
+            reason = (
+                "no process serves that key with this class" if is_loaded else "no member has listed keys"
+            )
         else:
             assert call.outcome is not None
             reason = _REASONS.get(call.outcome) or call.value.decode(errors="replace")

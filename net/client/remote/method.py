@@ -48,6 +48,11 @@ class RemoteMethod(Generic[P, R, Plain]):
     def __get__(self, instance: object, owner: type) -> Any:
         return self if instance is None else self.function.__get__(instance, owner)
 
+    def __call__(self, instance: object, /, *args: Any, **kwargs: Any) -> R:
+        """Run the plain method, as in ``Base.method(self)``."""
+        running: R = self.function(instance, *args, **kwargs)
+        return running
+
     def __repr__(self) -> str:
         return f"{self.owner.__name__}.{self.name}" if self.owner else self.name
 
@@ -136,6 +141,8 @@ def service_of(kind: type) -> str:
     """Return the name of the class that declares the remote methods of ``kind``. Raises ``TypeError``."""
     if not isinstance(kind, type):
         raise TypeError(f"expected a class with @tercet.remote methods, got {kind!r:.100}")
+    if hasattr(kind, "machine_version"):
+        raise TypeError(f"{kind.__name__} is a state machine: move its remote methods into a plain class")
     declaring: dict[str, type] = {}
     for base in reversed(kind.__mro__):
         for name, value in vars(base).items():

@@ -113,6 +113,23 @@ class Target:
         return Stream(self._calls, self.key, method, method.signature.encode_arguments(args, kwargs))
 
 
+class TimedTarget(Target):
+    """A target of blocking code, whose calls raise ``TimeoutError`` after ``seconds``. It runs on Trio."""
+
+    def __init__(self, target: Target, seconds: float) -> None:
+        super().__init__(target._calls, target.key)
+        self._seconds = seconds
+
+    async def call(
+        self, method: RemoteMethod[P, Coroutine[Any, Any, R], Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        with self._calls().driver.client.world.clock.timeout(self._seconds):
+            return await super().call(method, *args, **kwargs)
+        raise TimeoutError(
+            f"{method} at {self.key!r} was cancelled after {self._seconds:g} s, and may have run"
+        )
+
+
 class Stream(BatchedIterator[R]):
     """The items of a remote generator, each once and in order. ``Target.stream`` returns it.
 

@@ -26,7 +26,7 @@ from uuid import UUID
 
 import msgspec
 
-from ..declare import Field, Method
+from ..declare import Field, FieldOptions, Method
 from ..rows.table import Table
 from ..values.hints import signature
 from ..values.models import create_decoder
@@ -123,6 +123,10 @@ def _reject_mutable_class_variable(value: Any, where: str) -> None:
     _, _, name = where.partition(".")
     if value is Table or get_origin(value) is Table:
         raise TypeError(f"{where} is not a field: write {name}: tercet.Table[...], with a colon instead of =")
+    if isinstance(value, FieldOptions) and value.presence is not None:
+        raise TypeError(
+            f"{where} is not a field: write {name}: tercet.Table[str, int] = tercet.presence(...)"
+        )
     if not _is_descriptor(value) and not _is_immutable(value):
         annotation = type(value).__name__
         if isinstance(value, dict | list | set):

@@ -25,8 +25,8 @@ REWRITES = (
     (r"Pages\[AnyStr\]", "SyncIterator[Listing[AnyStr]]"),
     (r"\w+", lambda word: f"Sync{word[0]}" if f"Sync{word[0]}" in CLASSES else word[0]),
 )
-ONLY_SYNC = {"close", "sleep"}
-ONLY_ASYNC = {"commit", "leadership", "leave", "plain_handle", "serve", "spread", "work"}
+ONLY_SYNC = {"at", "close", "sleep"}
+ONLY_ASYNC = {"at", "commit", "leadership", "leave", "plain_handle", "serve", "spread", "work"}
 
 
 def signatures(name: str, ignored: set[str]) -> list[str]:

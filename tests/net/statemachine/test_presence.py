@@ -148,3 +148,10 @@ def test_set_presence_rejects_what_a_cluster_cannot_have() -> None:
         with pytest.raises(ValueError, match=r"key|token"):
             fleet.set_presence(fleet.online, key, token)
     assert fleet.tokens() == {}
+
+
+def test_presence_without_an_annotation_is_rejected_with_the_right_one() -> None:
+    with pytest.raises(TypeError, match=r"write online: tercet\.Table\[str, int\] = tercet\.presence"):
+
+        class Fleet(tercet.StateMachine):
+            online = tercet.presence("Session")

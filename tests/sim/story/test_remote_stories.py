@@ -137,7 +137,7 @@ def test_story_has_the_calls_of_blocking_code_with_their_lines() -> None:
         "b > test: at('main').call(Session.echo, 'hi') -> 'hi'",
         "b > test: at('main').stream(Session.lines, False) received 2 items up to 'two', and ended",
         "b: at('nobody').call(Session.echo, 'hi') raised Unavailable: Session.echo at 'nobody' was not run"
-        " within 5 s: no process serves that key",
+        " within 5 s: no process serves that key with this class",
         "test: has stopped serving its Session at 'main'",
     ]
     calls = [event for event in result.timeline if event.kind == "call" and event.host == "b"]

@@ -70,6 +70,17 @@ def test_call_outlasts_the_timeout_and_has_the_usual_errors(db: tercet.SyncClien
 
 
 @blocking
+def test_timeout_cancels_the_remote_task_and_waits_for_it(db: tercet.SyncClient, worker: Worker) -> None:
+    target = db.at("w", timeout=3)
+    assert target.call(Worker.work, 2) == "w"
+    with pytest.raises(TimeoutError, match=r"Worker\.work at 'w' was cancelled after 3 s"):
+        target.call(Worker.work, cleanup=1)
+    assert (worker.cancelled, worker.running) == (1, 0)
+    with pytest.raises(ValueError, match="timeout must be > 0"):
+        db.at("w", timeout=0)
+
+
+@blocking
 def test_result_with_an_async_method_gets_no_proxy(db: tercet.SyncClient, worker: Worker) -> None:
     assert db.at("w").call(Office.bill, name="ann", method=2) == Invoice(5)
 

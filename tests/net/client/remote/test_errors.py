@@ -284,3 +284,17 @@ async def test_history_records_a_call_by_the_name_of_its_method(site: Site) -> N
         await history.record(site.caller.at("another").call, Counter.add, 1)
     with pytest.raises(tercet.PropertyViolation):
         history.check(Model)
+
+
+async def test_remote_method_is_a_plain_function_on_its_class() -> None:
+    assert await Worker.whose(Worker("w")) == "w"
+
+
+def test_state_machine_cannot_be_called_as_an_instance() -> None:
+    class Shop(tercet.StateMachine):
+        @tercet.remote
+        async def close(self) -> None:
+            pass
+
+    with pytest.raises(TypeError, match="Shop is a state machine: move its remote methods"):
+        _ = Shop.close.service
