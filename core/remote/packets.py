@@ -16,7 +16,7 @@ import msgspec
 #: It ends like the head of an HTTP request, so that a server which cannot relay responds without a wait.
 MAGIC: Final = b"TERCET-CALLS\r\n\r\n"
 #: Covers the packets here, the ``frames``, and the encoding of signatures and errors.
-CALLS_VERSION: Final = 2
+CALLS_VERSION: Final = 1
 
 #: The size of the whole packet, its kind, and its circuit or 0.
 HEADER: Final = struct.Struct("<IBQ")
