@@ -131,7 +131,7 @@ async def test_call_to_an_instance_of_the_same_client_copies_its_values(site: Si
         (Any, Tag("its class would be lost")),
         (Line, Tag("a")),
     ],
-    ids=repr,
+    ids=lambda value: type(value).__name__,
 )
 def test_value_that_would_not_arrive_equal_is_not_sent(kind: Any, value: Any) -> None:
     signature = echoing(kind).echo.signature
