@@ -14,7 +14,7 @@ It needs a real process: >
 
 It signals a real process: lifespan
 
-It sends no request: Client.metrics
+It sends no request: Client.metrics SyncClient.at
 
 It runs when the workload remote-calls is imported, before the recording starts: presence remote
 

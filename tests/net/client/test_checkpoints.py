@@ -42,6 +42,20 @@ async def append_and_yield(effects: list[str]) -> None:
     await trio.lowlevel.checkpoint()
 
 
+class Hub:
+    def __init__(self, effects: list[str]) -> None:
+        self.effects = effects
+
+    @tercet.remote
+    async def run(self) -> None:
+        await append(self.effects)
+
+    @tercet.remote
+    async def follow(self) -> AsyncIterator[int]:
+        await append(self.effects)
+        yield 1
+
+
 #: The rows run inside a campaign, so each write needs a ``held``.
 CALLS: dict[str, Row] = {
     "Client.put": lambda env: env.db.put("key", "", held=UNFENCED),
@@ -68,6 +82,8 @@ CALLS: dict[str, Row] = {
     "Client.metrics": lambda env: env.db.metrics(),
     "Client.transfer_leadership": lambda env: env.db.transfer_leadership(1),
     "Client.save_snapshot": lambda env: env.db.save_snapshot("backup.db"),
+    "Client.served": lambda env: env.db.served(Hub),
+    "Target.call": lambda env: env.db.at("hub").call(Hub.run),
     "Election.leader": lambda env: env.db.election("primary").leader(),
     "LeaderHandle.proclaim": lambda env: env.leader.proclaim("busy"),
     "Mirror.latest": lambda env: env.mirror.latest(),
@@ -100,6 +116,9 @@ BLOCKS: dict[str, Row] = {
     "Client.barrier": lambda env: env.db.barrier("x", 1),
     "Client.spread": lambda env: env.db.spread("x", ["a"], append, env.effects),
     "Client.work": lambda env: env.db.work(Queue.jobs, append, env.effects, slots=1),
+    "Client.serve": lambda env: env.db.serve(Hub(env.effects), "x", held=UNFENCED),
+    "Client.serve without a key": lambda env: env.db.serve(Hub(env.effects)),
+    "Target.stream": lambda env: env.db.at("hub").stream(Hub.follow),
     "Client.mirror": lambda env: env.db.mirror(Flags.users),
     "Client.watch block": lambda env: env.db.watch("key"),
     "Client.subscribe block": lambda env: env.db.subscribe(Ticker, Ticked, since=0),
@@ -174,7 +193,10 @@ async def open_objects(world: tercet.SimulatedWorld, db: tercet.Client) -> Async
         db.subscribe(Ticker, Ticked, name="reader", ttl=60) as env.named,
         db.spread("work", [], append, env.effects, ttl=60) as env.spread,
         db.mirror(Flags.users) as env.mirror,
+        db.serve(Hub(env.effects), "hub", held=UNFENCED, ttl=60),
     ):
+        await db.at("hub").call(Hub.run)
+        env.effects.clear()
         await anext(env.named)
         await trio.sleep(0.1)
         yield env
