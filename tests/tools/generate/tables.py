@@ -12,6 +12,7 @@ from tercet.reports.lessons.rule_plays import harm_summary, source_text
 from tercet.reports.lessons.rules import Rule, catalog
 from tercet.sim.faults.catalog import KINDS, Environment, Kind, Trait, needs_of
 
+from tests.support.docs.sentences import one_sentence_per_line
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "faults.md"
@@ -84,7 +85,8 @@ def updated_rules(text: str, language: str) -> str:
     lines += ["", f"## {render_phrase('Rules that only save work, or need no switch', language)}", ""]
     for remark in catalog().without_switch:
         lines.append(f"- {remark.text[language]} ({source_text(remark.source)[language]})")
-    return introduction + marker + "\n".join(lines) + "\n"
+    page = introduction + marker + "\n".join(lines) + "\n"
+    return one_sentence_per_line(page) if language == "en" else page
 
 
 @click.command()
