@@ -35,6 +35,8 @@ REMOVAL_REASONS: Final = 11
 RAISED_EVENTS: Final = 12
 #: A class may have presence tables. Members also relay calls between processes.
 PRESENCE_TABLES: Final = 13
+#: A logout revokes one simple token.
+LOGOUTS: Final = 13
 #: The versions that this build can apply. Only those on which code branches have a name.
 #: The others only keep older builds out of a cluster, because those lack a feature that this build has at
 #: every version: batched commands with ``idempotency_key`` or ``held`` (5), job tables (6), the check of
@@ -43,7 +45,7 @@ PRESENCE_TABLES: Final = 13
 SUPPORTED: Final = range(INITIAL, 13 + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
-INTRODUCED_IN: Final[dict[int, int]] = {Command.RAISE_REVISION: RAISED_REVISION}
+INTRODUCED_IN: Final[dict[int, int]] = {Command.RAISE_REVISION: RAISED_REVISION, Command.LOG_OUT: LOGOUTS}
 
 _BUCKET: Final = "apply_version"
 _KEY: Final = b"active"

@@ -49,6 +49,7 @@ class Command(IntEnum):
     MEMBER_PROMOTE = 48
     INCARNATION = 55  # core.incarnation_rule
     RAISE_REVISION = 56  # core.revision_raise
+    LOG_OUT = 57  # core.auth.commands
     V2_WRITE = 60  # core.v2.values.Write
     V2_EXPIRE = 61  # core.v2.values.Expiry
 

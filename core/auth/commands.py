@@ -15,6 +15,7 @@ from struct import Struct as Layout
 from struct import error as LayoutError
 
 from .. import rpc_errors
+from ..command import Command
 from ..lease.lessor import Lessor
 from ..lease.workers import Groups, guard_keys
 from ..mvcc.incremental import Steps
@@ -64,6 +65,7 @@ _LEASE_REVOKE = 6
 _ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
 _AUTHENTICATE = Layout(">QB")  # auth revision, length of the token digest
+_LOG_OUT = Layout(">Q32s")  # the index and the digest of the token
 
 HandlerResult = tuple[bytes, Delta]
 
@@ -98,6 +100,11 @@ def encode_authenticate(name: str, revision: int, digest: bytes) -> bytes:
     ``digest`` is the hash of the token's secret, or empty if members do not store tokens.
     """
     return _AUTHENTICATE.pack(revision, len(digest)) + digest + name.encode()
+
+
+def encode_logout(digest: bytes, index: int) -> bytes:
+    """Return the ``LOG_OUT`` payload for a simple token. Knowing its secret is the only permission needed."""
+    return _LOG_OUT.pack(index, digest)
 
 
 def authorize_command(
@@ -161,6 +168,7 @@ class AuthCommands:
             DISABLE: self._disable,
             STATUS: self._status,
             AUTHENTICATE: self._authenticate,
+            Command.LOG_OUT: self._log_out,
             USER_ADD: self._user_add,
             USER_GET: self._user_get,
             USER_LIST: self._user_list,
@@ -200,6 +208,14 @@ class AuthCommands:
         index = self._index()
         self._auth.authenticate(name, revision, digest_and_name[:digest_bytes], index)
         return rpc.AuthenticateResponse(token=str(index)).SerializeToString(), ()
+
+    def _log_out(self, payload: bytes) -> HandlerResult:
+        try:
+            index, digest = _LOG_OUT.unpack(payload)
+        except LayoutError:
+            raise rpc_errors.undecodable("a logout") from None
+        self._auth.log_out(digest, index)
+        return b"", ()
 
     def _user_add(self, payload: bytes) -> HandlerResult:
         request = rpc.AuthUserAddRequest.FromString(payload)

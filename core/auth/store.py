@@ -120,10 +120,17 @@ class AuthStore:
 
     def readable(self, name: str) -> list[tuple[bytes, bytes | None]]:
         """Return the sorted, disjoint intervals that the user may read. An end of None is unbounded."""
+        return self._permitted_intervals(name, READ)
+
+    def writable(self, name: str) -> list[tuple[bytes, bytes | None]]:
+        """Like ``readable``, for the intervals that the user may write."""
+        return self._permitted_intervals(name, WRITE)
+
+    def _permitted_intervals(self, name: str, kind: int) -> list[tuple[bytes, bytes | None]]:
         if not self.enabled or self.is_root(name):
             return [(b"", None)]
         user = self.users.get(name)
-        return [] if user is None else self._permitted_keys(user)[READ].intervals()
+        return [] if user is None else self._permitted_keys(user)[kind].intervals()
 
     def _permitted_keys(self, user: User) -> tuple[IntervalSet, IntervalSet]:
         """Return the keys that the user's roles may read, and those that they may write."""
@@ -178,6 +185,10 @@ class AuthStore:
             raise rpc_errors.AUTH_FAILED.fresh()
         if digest:
             self._emit_token_event(TokenEvent(name, digest, index))
+
+    def log_out(self, digest: bytes, index: int) -> None:
+        """Revoke the token that ``authenticate`` has issued with these arguments, if there is one."""
+        self._emit_token_event(TokenEvent("", digest, index, is_logout=True))
 
     # ---- users
 

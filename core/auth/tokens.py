@@ -2,7 +2,7 @@
 
 Every member applies that entry, so every member knows every token. The log contains only a digest of the
 secret, so a log, trace or snapshot cannot be used to log in. A token expires a fixed time after its last use,
-by each member's own clock, or when its user's password changes.
+by each member's own clock, at a logout, or when its user's password changes.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ _DIGITS_MAX = 20
 
 
 class TokenEvent(msgspec.Struct, frozen=True, array_like=True):
-    """A token was issued, a user's tokens were invalidated, or (with an empty name) all tokens were."""
+    """A token was issued or revoked, a user's tokens were invalidated, or (with an empty name) all were."""
 
     name: str
     digest: bytes = b""  # empty: invalidate the user's tokens
     index: int = 0
+    is_logout: bool = False  # revoke the token with this digest and index; the name is unused
 
 
 #: Invalidates all tokens.
@@ -58,7 +59,11 @@ class SimpleTokens:
     def apply_events(self, events: Iterable[TokenEvent], now: float) -> None:
         """Apply token events from the auth store."""
         for event in events:
-            if not event.name:  # all tokens are invalid
+            if event.is_logout:
+                key = (event.digest, event.index)
+                if key in self._tokens:  # it may have expired on this member
+                    self._drop(key)
+            elif not event.name:  # all tokens are invalid
                 self._tokens.clear()
                 self._token_keys_by_user.clear()
             elif not event.digest:  # the user's tokens are invalid

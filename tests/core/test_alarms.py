@@ -122,7 +122,7 @@ def test_every_command_is_classified_for_the_corrupt_alarm() -> None:
     rejected |= {Command.V2_WRITE, Command.V2_EXPIRE, Command.MACHINE_WRITES}
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
     unrelated = {
-        Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, *versions,
+        Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, Command.LOG_OUT, *versions,
         Command.CAPTURE_STATE, Command.APPLY_VERSION, Command.INCARNATION, Command.RAISE_REVISION,
     }  # fmt: skip
     assert {int(kind) for kind in Command} == {*map(int, rejected | unrelated), *map(int, MemberCommand)}

@@ -105,7 +105,7 @@ class Authenticator:
 
     def token_is_ahead(self, call: Credentials) -> bool:
         """Return whether the caller's token names an entry that this member has not applied yet."""
-        token = _token_of(call.metadata)
+        token = token_of(call.metadata)
         return token is not None and self._tokens.index_of(token) > self._replica.applied_index
 
     async def authenticate(self, call: Credentials) -> Identity:
@@ -124,7 +124,7 @@ class Authenticator:
             RpcError: INVALID_AUTH_TOKEN.
         """
         auth = self._replica.machine.auth
-        token = _token_of(call.metadata)
+        token = token_of(call.metadata)
         if token is None:
             uses_certificates = auth.enabled and self._client_cert_auth
             name = call.client_common_name if uses_certificates else ""
@@ -146,7 +146,7 @@ class Authenticator:
         auth = self._replica.machine.auth
         if not auth.enabled:
             return True
-        token = _token_of(metadata)
+        token = token_of(metadata)
         if token is not None:
             return self._tokens.look_up(token) is not None
         return self._client_cert_auth and common_name in auth.users
@@ -219,13 +219,13 @@ def display_name(tokens: TokenProvider, metadata: Mapping[str, str], common_name
 
     Unlike ``Authenticator.identify``, it checks nothing, and does not extend the life of the token.
     """
-    token = _token_of(metadata)
+    token = token_of(metadata)
     if token is None:
         return common_name
     return tokens.owner(token) or common_name
 
 
-def _token_of(metadata: Mapping[str, str]) -> str | None:
+def token_of(metadata: Mapping[str, str]) -> str | None:
     """Return the token without any ``Bearer`` prefix (RFC 6750), or None."""
     token = metadata.get("token")
     if token is None:

@@ -66,7 +66,7 @@ UNAUDITED_COMMANDS: Final = frozenset({
     auth.STATUS, auth.USER_GET, auth.USER_LIST, auth.ROLE_GET, auth.ROLE_LIST,
     Command.LEASE_CHECKPOINT, Command.CLUSTER_VERSION, Command.MEMBER_ATTRIBUTES, Command.CAPTURE_STATE,
     Command.APPLY_VERSION, Command.INCARNATION, Command.RAISE_REVISION,
-    auth.AUTHENTICATE, Command.MACHINE_WRITES,
+    auth.AUTHENTICATE, Command.LOG_OUT, Command.MACHINE_WRITES,
 })  # fmt: skip
 
 #: The operation and the payload's type, by command.

@@ -17,11 +17,12 @@ from google.protobuf.message import Message
 from tercet.core.apply_version import (
     GUARDED_WORKERS,
     INTRODUCED_IN,
+    LOGOUTS,
     RAISED_REVISION,
     REMOVAL_REASONS,
     encode_activation,
 )
-from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
+from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, encode_logout, wrap
 from tercet.core.auth.values import Identity
 from tercet.core.incarnation import Incarnation
 from tercet.core.lease.workers import Join, guard_key
@@ -297,6 +298,8 @@ def _auth(machine: Machine, version: int) -> Iterator[Request]:
     yield of["AuthEnable"], b""
     for age in (0, 1):
         yield of["Authenticate"], encode_authenticate("ann", machine.auth.revision - age, b"digest")
+    if version >= LOGOUTS:
+        yield Command.LOG_OUT, encode_logout(bytes(32), machine.applied_index)
     yield Command.PUT, rpc.PutRequest(key=b"a")
     yield _writes(machine, stock=GroupWrites(put={b"jam": b"8"}))  # the leader proposes it without a user
     last = machine.custom.last
