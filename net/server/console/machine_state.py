@@ -38,6 +38,7 @@ class Worker(msgspec.Struct):
 
     table: str  # ``MACHINE.FIELD``
     node: str
+    process_id: int  # as in ``WorkerRow``
     job_count: int  # of its running jobs
     jobs: list[str]  # the keys of the oldest of them, as JSON
 
@@ -72,7 +73,8 @@ def machine_names(groups: Rows) -> list[str]:
 def _describe_worker(name: str, table: StoredJobs, lease: int) -> Worker:
     row = table.workers[lease]
     keys = islice(table.running_keys(lease), _JOBS_PER_WORKER_MAX)
-    return Worker(name, row.node, row.busy - len(row.cancelled), [_as_json(key) for key in keys])
+    job_count = row.busy - len(row.cancelled)
+    return Worker(name, row.node, row.process_id, job_count, [_as_json(key) for key in keys])
 
 
 async def list_rows(groups: Rows, machine: str, field: str) -> BucketedRows:

@@ -165,6 +165,7 @@ def describe_worker(lease: int, worker: WorkerRow) -> rpc.InspectedWorker:
         busy=worker.busy,
         labels=filter(None, worker.labels),
         failures=worker.failures,
+        process_id=worker.process_id,
     )
 
 

@@ -10,6 +10,7 @@ import trio
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.recipes.mutex import recipe_label
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common import portable
@@ -99,12 +100,15 @@ async def _acquire(contender: Mutex, value: bytes, interruption: _Interruption) 
 async def _lock(context: Context, settings: Settings, interruption: _Interruption) -> None:
     """Acquire the lock. Hold it while the given command runs, or without one, until a signal arrives."""
     async with connect(settings) as client, session(client, context.number("ttl")) as owner:
-        contender = await _acquire(Mutex(owner, context.raw(0)), b"", interruption)
+        label = recipe_label(client.world, "lock")
+        contender = await _acquire(Mutex(owner, context.raw(0)), label, interruption)
         command = context.arguments[1:]
         if command:
             await _hold_during_command(contender, command, context.environment)
         else:
-            await _show_key(context, client, contender.key, error_if_gone="lock lost on init")
+            response = await _read_key(client, contender.key, error_if_gone="lock lost on init")
+            response.kvs[0].ClearField("value")  # scripts expect the output of etcdctl, which stores no label
+            context.show("get", response)
             await _hold_until_signal(contender, interruption, error_if_lost="session expired")
 
 
@@ -129,12 +133,12 @@ async def _hold_until_signal(contender: Mutex, interruption: _Interruption, *, e
     await contender.leave()
 
 
-async def _show_key(context: Context, client: RpcClient, key: bytes, *, error_if_gone: str) -> None:
-    """Print the contender's key and value. Raise ``Failure`` if the key is gone."""
+async def _read_key(client: RpcClient, key: bytes, *, error_if_gone: str) -> rpc.RangeResponse:
+    """Return a response with the contender's key. Raise ``Failure`` if the key is gone."""
     response = await unary_call(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
     if not response.kvs:
         raise Failure(ERROR, error_if_gone)
-    context.show("get", response)
+    return response
 
 
 def elect(context: Context) -> None:
@@ -156,7 +160,7 @@ async def _campaign(context: Context, settings: Settings, interruption: _Interru
     """Wait to be elected, print the proposal, and stay the leader until a signal arrives."""
     async with connect(settings) as client, session(client, ELECTION_SECONDS) as owner:
         contender = await _acquire(Mutex(owner, context.raw(0)), context.raw(1), interruption)
-        await _show_key(context, client, contender.key, error_if_gone="election lost on init")
+        context.show("get", await _read_key(client, contender.key, error_if_gone="election lost on init"))
         await _hold_until_signal(contender, interruption, error_if_lost="elect: session expired")
 
 

@@ -21,6 +21,11 @@ export function plural(integer, singular, many = `${singular}s`) {
   return `${count(integer)} ${Number(integer) === 1 ? singular : many}`;
 }
 
+/** Format a job worker as its node, or as `HOST:PID` if its node is only the name of its host. */
+export function workerName({ node, process_id: processId }) {
+  return processId ? `${node}:${processId}` : node;
+}
+
 /** Format a number of bytes in decimal units. */
 export function size(bytes) {
   const units = ["B", "kB", "MB", "GB", "TB"];

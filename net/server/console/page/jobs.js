@@ -5,7 +5,7 @@ import { changeButton, changeInDialog } from "./actions.js";
 import { callWithLeader } from "./api.js";
 import { decodeText, encodeText, escapeBytes } from "./bytes.js";
 import { button, fact, h, note, table } from "./dom.js";
-import { count, dateAndTime, duration, hexadecimal, plural } from "./format.js";
+import { count, dateAndTime, duration, hexadecimal, plural, workerName } from "./format.js";
 import { retryAllButton } from "./job_batch.js";
 import { currentRoute, linkTo } from "./route.js";
 import { session } from "./session.js";
@@ -231,7 +231,7 @@ export function workerCells(worker) {
   const busy = count(worker.busy ?? 0);
   const load = worker.slots ? `${busy} of ${count(worker.slots)} busy` : `takes no jobs, runs ${busy}`;
   return [
-    [worker.node, note(`lease ${hexadecimal(worker.lease ?? 0)}`)],
+    [workerName(worker), note(`lease ${hexadecimal(worker.lease ?? 0)}`)],
     [load, worker.failures && note(plural(worker.failures, "consecutive failure"))],
     worker.labels?.join(", "),
   ];
