@@ -105,6 +105,9 @@ def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Br
     @example(b"a\r\nb\r\n")
     @example(b"\na\rb\r\n")
     @example(b"\xef\xbb\xbf{}")
+    @example(rb"C:\x86\new\x64")
+    @example(rb'{"path": "C:\\xff", "byte": "\\x00"}' + b"\r\n")
+    @example(b"\0" + rb"\x00\\x5c")
     @example(b'{"id":17769646164437759508,"id":1.0}')
     def check(value: bytes) -> None:
         key = f"value{next(numbers)}"
@@ -177,6 +180,69 @@ def test_new_key_does_not_replace_an_existing_one(member: Member, page: Browser)
     page.press("Enter")
     expect(page, "location.hash === '#keys?prefix=new/&key=new/taken%FF'")
     assert stored(member, b"new/taken\xff") == b""
+
+
+@pytest.mark.parametrize(
+    ("typed", "is_toggled", "value"),
+    [
+        (r"\x00\xff", False, b"\0\xff"),
+        (r"é\x00\x41\n\x5cx00", False, "é".encode() + b"\0A" + rb"\n\x00"),
+        (r'{"path": "C:\\x64\\new"}', False, rb'{"path": "C:\\x64\\new"}'),
+        (r"C:\x86", True, rb"C:\x86"),
+        (r"\x41", True, b"A"),
+    ],
+)
+def test_typed_value_has_bytes_or_backslashes_as_the_dialog_shows(
+    member: Member, page: Browser, typed: str, is_toggled: bool, value: bytes
+) -> None:
+    def enter_and_check(label: str) -> None:
+        replace_text(page, typed)
+        if is_toggled:
+            page.evaluate("document.querySelector('dialog [type=checkbox]').click()")
+        shown = page.evaluate("document.getElementById('dialog').innerText")
+        click(page, label)
+        expect(page, IS_CLOSED)
+        assert stored(member, "typed") == value
+        assert f"The value has {len(value)} byte" in shown
+
+    put(member, "typed", "text")
+    visit(page, member, "keys?prefix=typed&key=typed")
+    allow_changes(page)
+    click(page, "Edit")
+    enter_and_check("Save")
+    call(member, "kv/deleterange", key=encoded("typed"))
+    click(page, "New key")
+    enter_and_check("Create")
+
+
+def test_deleted_key_shows_its_history_until_a_compaction(member: Member, page: Browser) -> None:
+    def delete() -> str:
+        return str(call(member, "kv/deleterange", key=encoded(key))["header"]["revision"])
+
+    def expect_history(*revisions: str) -> None:
+        titles = "[...document.querySelectorAll('.past h4')].map(title => title.firstChild.data.slice(9))"
+        expect(page, f"{titles}.join() === '{','.join(revisions)}'")
+
+    key = b"gone/<b>+&\xff"
+    first = put(member, key, "one")
+    second = put(member, key, "<i>two</i>")
+    deletion = delete()
+    visit(page, member, f"keys?key={quote(key)}")
+    expect_history(deletion, second, first)
+    expect_text(page, f"This key was deleted at revision {deletion}.")
+    assert page.evaluate(CONTENT) == "<i>two</i>"
+
+    third = put(member, key, "three")
+    expect_history(third, deletion, second, first)
+    last_deletion = delete()
+    expect_history(last_deletion, third, deletion, second, first)
+    assert page.evaluate(CONTENT) == "three"
+    call(member, "kv/compaction", revision=third)
+    visit(page, member, f"keys?key={quote(key)}")
+    expect_history(last_deletion, third)
+    call(member, "kv/compaction", revision=last_deletion)
+    expect_text(page, "Key not found")
+    assert page.evaluate("problems") == []
 
 
 def test_typed_text_survives_a_new_login(tmp_path: Path, page: Browser) -> None:
@@ -441,7 +507,7 @@ def test_key_is_found_edited_and_deleted_by_keyboard(member: Member, page: Brows
     page.press("Enter")
     page.type("board/dir/key")
     page.press("Enter")
-    expect_text(page, "Key not found")
+    expect_text(page, "This key was deleted")
     assert page.evaluate("document.activeElement.id") == "value"
 
 

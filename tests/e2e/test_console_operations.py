@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -41,7 +43,7 @@ from tests.support.e2e.console_page import (
 )
 from tests.support.e2e.mail_jobs import call_mail
 from tests.support.e2e.mail_machine import CRAWLER_FLAGS, MAIL_FLAGS, Crawler
-from tests.support.e2e.processes import Cluster, Member, wait_until
+from tests.support.e2e.processes import CTL, Cluster, Member, wait_until
 from tests.support.net.server.console_requests import live_trace_after_reads
 from tests.support.reports.browser import Browser
 
@@ -263,6 +265,37 @@ def test_lock_names_the_process_of_each_contender(member: Member, page: Browser)
         assert_fits(page)
 
 
+def test_lock_of_tercetctl_names_its_process(member: Member, page: Browser) -> None:
+    command = [*CTL, "--endpoints", member.endpoint, "lock", "deploy"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as holder:
+        try:
+            visit(page, member, "leases")
+            expect_text(page, f"Held by {socket.gethostname()}:{holder.pid} (lease")
+        finally:
+            holder.terminate()
+        assert re.fullmatch(r"deploy/\w+\n\n", holder.communicate()[0])  # as etcdctl prints it
+
+
+async def test_worker_without_a_name_shows_its_host_and_process(member: Member, page: Browser) -> None:
+    async def idle(key: object, value: object, held: object) -> None:
+        await trio.sleep_forever()
+
+    def check_page() -> None:
+        process = f"{socket.gethostname()}:{os.getpid()}"
+        visit(page, member, "leases")
+        for name in (process, "named"):
+            expect_text(page, f"worker {name} of crawler.visits")
+        visit(page, member, "machines?name=crawler&table=visits")
+        expect_text(page, process)
+
+    async with (
+        tercet.connect(member.endpoint) as db,
+        db.work(Crawler.visits, idle, slots=1, ttl=600),
+        db.work(Crawler.visits, idle, slots=1, ttl=600, node="named"),
+    ):
+        await trio.to_thread.run_sync(check_page)
+
+
 async def test_spread_shows_the_node_of_each_row_among_many_locks(member: Member, page: Browser) -> None:
     sites = [f"site{number}" for number in range(1, 6)] + [MARKUP]
     owners: dict[str, str] = {}
@@ -356,6 +389,8 @@ def test_next_user_sees_nothing_of_the_previous_one_and_has_only_own_permissions
         for prefix in ("machine/mail", "tercet"):
             permission = {"key": encoded(f"{prefix}/"), "range_end": encoded(f"{prefix}0")}
             call(member, "auth/role/grant", name="ann", perm=permission)
+        for key in (f"tercet/spread/s/nodes/{worker:x}", "machine/crawler/visits.report"):  # for a revocation
+            call(member, "auth/role/grant", name="ann", perm={"permType": "WRITE", "key": encoded(key)})
         call(member, "auth/enable")
         visit(page, member, "keys")
 

@@ -16,12 +16,12 @@ from typing import Final, TypeAlias
 import msgspec
 
 from tercet.core import rpc_errors
-from tercet.core.auth.authorize import check_admin, check_machine_state, check_user
+from tercet.core.auth.authorize import check_admin, check_keys, check_machine_state, check_user
 from tercet.core.auth.values import READ, Identity
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
 from tercet.net.config.member_config import MemberConfig
-from tercet.net.server.auth.authenticator import Authenticator, Check, Permission
+from tercet.net.server.auth.authenticator import Authenticator, Check, Permission, token_of
 from tercet.net.server.parts import MemberParts
 from tercet.net.world import World
 
@@ -32,7 +32,8 @@ from ..http.handlers import JSON, Request, Response, plain_error
 from ..http.protocol import Headers
 from .cluster_status import Overview
 from .live_trace import Player, Recordings
-from .local_state import LISTED_MAX, confirm_state, read_status, summarize_leases
+from .local_state import LISTED_MAX, confirm_state, find_deletion, read_status, summarize_leases
+from .logout import Logouts
 from .machine_state import list_rows
 
 #: The directory of the page's ES modules. They inherit the nonce of the script element that imports them.
@@ -97,6 +98,7 @@ class Console:
         self._has_v2 = config.enable_v2
         self.overview = Overview(parts.replica, health_monitor)
         self._recordings = Recordings(world, parts)
+        self._logouts = Logouts(parts)
         self._create_player = create_player  # None if no player is available
         self._player_instance: Player | None = None
         parts.peer_calls.register(TRANSFER_LEADER, self._transfer_as_leader)
@@ -130,7 +132,8 @@ class Console:
         try:
             await permission.require(check)
             response = await serve(self, world, request)
-            permission.recheck()  # a trace may contain keys that were written in the meantime
+            if request.method == "GET":  # a change has taken effect by now, and returns no data
+                permission.recheck()  # a trace may contain keys that were written in the meantime
             status = None
         except RpcError as error:
             status = error
@@ -160,17 +163,27 @@ class Console:
         limit = request.query.get("limit", [""])[0]
         if not re.fullmatch("[0-9]{1,4}", limit) or int(limit) > LISTED_MAX:
             return plain_error(400, f"limit must be a number from 0 to {LISTED_MAX}")
-        user = self._identify(request)
-
-        def may_read(key: bytes) -> bool:
-            auth = self._replica.machine.auth
-            return not auth.enabled or auth.permits(user.name, key, b"", READ)
-
-        def may_inspect(machine: str) -> bool:
-            return check_machine_state(self._replica.machine.auth, user, machine) is None
-
-        summary = await summarize_leases(self._replica, may_read, may_inspect, int(limit))
+        summary = await summarize_leases(self._replica, self._identify(request), int(limit))
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(summary))
+
+    async def _deletion(self, world: World, request: Request) -> Response:
+        """Return the ``Deletion`` of ``?key=HEXADECIMAL`` as of ``&revision=``."""
+        try:
+            key = bytes.fromhex(request.query["key"][0])
+            revision = int(request.query["revision"][0])
+        except (KeyError, ValueError):
+            return plain_error(400, "key must be hexadecimal, and revision must be a number")
+        state = self._replica.machine
+        denial = check_keys(state.auth, self._identify(request), key, b"", READ)
+        if denial is not None:
+            raise denial.fresh()
+        deletion = find_deletion(state.store, key, revision)
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(deletion))
+
+    async def _log_out(self, world: World, request: Request) -> Response:
+        """Revoke the request's token, if its kind permits that."""
+        is_revoked = await self._logouts.revoke(token_of(metadata_of(request)) or "")
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode({"is_revoked": is_revoked}))
 
     async def _rows(self, world: World, request: Request) -> Response:
         """Return the ``BucketedRows`` of ``?table=MACHINE.FIELD``."""
@@ -248,6 +261,8 @@ ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("GET", "/ui/status"): (check_user, Console._status),
     ("GET", "/ui/leases"): (check_user, Console._leases),
     ("GET", "/ui/rows"): (check_user, Console._rows),
+    ("GET", "/ui/deletion"): (check_user, Console._deletion),
+    ("POST", "/ui/logout"): (check_user, Console._log_out),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),
     ("GET", "/ui/raft/view"): (check_admin, Console._raft),

@@ -120,6 +120,9 @@ def test_lease_summary_contains_only_what_the_user_may_read() -> None:
         }
         status, _, _ = await get(sim, name, "/ui/leases?limit=1001", authorization)
         assert status == 400
+        for query in ("key=6&revision=1", "key=61&revision=x", "key=61"):
+            status, _, _ = await get(sim, name, f"/ui/deletion?{query}", authorization)
+            assert status == 400, query
 
     in_cluster(test, enable_ui=True, bcrypt_cost=4)
 

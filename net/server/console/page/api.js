@@ -64,12 +64,12 @@ function errorOf(text) {
 /**
  * Send a request and read the whole response. A rejected token ends the session. A change of user cancels it.
  * @param {string} path
- * @param {{body?: string, signal?: AbortSignal, headers?: object}} options
- *   With a body, the method is POST.
+ * @param {{body?: string, signal?: AbortSignal, headers?: object, keepalive?: boolean}} options
+ *   With a body, the method is POST. With `keepalive`, the request continues if the user closes the page.
  * @returns {Promise<{status: number, headers: Headers, blob: Blob}>}
  * @throws {RpcError | NoResponse}
  */
-export async function request(path, { body, signal, headers } = {}) {
+export async function request(path, { body, signal, headers, keepalive } = {}) {
   const { token } = session;
   const allHeaders = { "Content-Type": "application/json", "X-Tercet-Console": "1", ...headers };
   if (token && !path.startsWith("/v2/")) allHeaders.Authorization = token;
@@ -86,6 +86,7 @@ export async function request(path, { body, signal, headers } = {}) {
       method: body === undefined ? "GET" : "POST",
       headers: allHeaders,
       body,
+      keepalive,
       cache: "no-store",
       signal: AbortSignal.any([timeout.signal, session.signal, signal ?? timeout.signal]),
     });

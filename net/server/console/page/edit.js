@@ -3,35 +3,15 @@
 
 import { Conflict, changeInDialog, showNotice } from "./actions.js";
 import { callWithLeader } from "./api.js";
-import { abbreviate, bytesOf, encodeText, escapeBytes, textOf, unescapeBytes } from "./bytes.js";
+import { abbreviate, bytesOf, escapeBytes, unescapeBytes } from "./bytes.js";
 import { h, note } from "./dom.js";
 import { size } from "./format.js";
 import { linkTo } from "./route.js";
+import { ValueEditor } from "./value_editor.js";
 
 /** A browser's text area is too slow for more. */
 const EDITABLE_BYTES_MAX = 500_000;
 const CONFLICT_BYTES_SHOWN = 2000;
-
-/**
- * Return how to edit a value in a text area, which turns every line ending into LF.
- * @returns {{text: string, encode: (text: string) => string, hint: string}} `encode(text)` is `bytes`.
- */
-function editorFor(bytes) {
-  const text = textOf(bytes);
-  if (text !== null && !text.includes("\r")) return { text, encode: encodeText, hint: "" };
-  if (text !== null && !/\r(?!\n)|(?<!\r)\n/.test(text)) {
-    return {
-      text: text.replaceAll("\r\n", "\n"),
-      encode: (edited) => encodeText(edited.replaceAll("\n", "\r\n")),
-      hint: "Lines end with CRLF, as in the stored value.",
-    };
-  }
-  return {
-    text: escapeBytes(bytes, "\n\t"),
-    encode: unescapeBytes,
-    hint: "The value is binary or has carriage returns. \\xNN is one byte, and \\x5c is a backslash.",
-  };
-}
 
 /**
  * Apply an operation if the key is still as in `expected`, a `KeyValue` or null for no key.
@@ -53,12 +33,6 @@ function storedValue(kv, advice) {
   return h("div", {}, note(`${advice} Revision ${kv.mod_revision} has this value:`), value);
 }
 
-function valueField(text) {
-  const area = h("textarea", { name: "value", rows: 10, spellcheck: "false" });
-  area.value = text;
-  return area;
-}
-
 /** Open the editor for a `KeyValue` of the gateway. Saving keeps the key's lease. */
 export function editKey(kv) {
   const bytes = bytesOf(kv.value);
@@ -66,12 +40,11 @@ export function editKey(kv) {
     showNotice(`The console edits values of up to ${size(EDITABLE_BYTES_MAX)}. Use tercetctl put.`, "bad");
     return;
   }
-  const { text, encode, hint } = editorFor(bytes);
-  const area = valueField(text);
+  const editor = new ValueEditor(bytes);
   let expected = kv;
 
   async function act() {
-    const value = btoa(encode(area.value));
+    const value = btoa(editor.bytes);
     const put = { key: kv.key, value, lease: expected?.lease };
     const { succeeded, current } = await applyIfUnchanged(kv.key, expected, { request_put: put });
     // An earlier attempt with an unknown outcome may have stored the value.
@@ -84,7 +57,7 @@ export function editKey(kv) {
 
   changeInDialog({
     title: `Edit ${escapeBytes(bytesOf(kv.key))}`,
-    content: [h("label", {}, "Value", area), hint && note(hint)],
+    content: editor.elements,
     label: "Save",
     action: "Saving the key",
     act,
@@ -117,11 +90,11 @@ export function deleteKey(kv) {
 export function createKey(prefix) {
   const name = h("input", { name: "key", required: true, autocomplete: "off", spellcheck: "false" });
   name.value = escapeBytes(prefix);
-  const area = valueField("");
+  const editor = new ValueEditor("");
 
   async function act(hasUnknownAttempt) {
     const key = unescapeBytes(name.value);
-    const put = { key: btoa(key), value: btoa(encodeText(area.value)) };
+    const put = { key: btoa(key), value: btoa(editor.bytes) };
     const { succeeded, current } = await applyIfUnchanged(put.key, null, { request_put: put });
     const wasCreatedEarlier = hasUnknownAttempt && (current?.value ?? "") === put.value;
     if (!succeeded && !wasCreatedEarlier) {
@@ -132,7 +105,7 @@ export function createKey(prefix) {
 
   changeInDialog({
     title: "New key",
-    content: [h("label", {}, "Key", name), h("label", {}, "Value", area)],
+    content: [h("label", {}, "Key", name), editor.elements],
     label: "Create",
     action: "Creating the key",
     act,

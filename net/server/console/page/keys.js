@@ -51,12 +51,13 @@ function apiSwitch(current) {
 
 function toolbar({ api, prefix }, store) {
   const field = { id: "goto", type: "search", autocomplete: "off", spellcheck: "false" };
+  const offersCreation = session.allowsChanges && api === v3 && store.writeGrants.length > 0;
   return h(
     "form",
     { class: "row", onsubmit: goToTypedName },
     h("input", { ...field, placeholder: "Key or prefix/", "aria-label": "Go to a key or a prefix" }),
     store.hasV2 && apiSwitch(api),
-    session.allowsChanges && api === v3 && button("New key", () => createKey(prefix), { id: "create" }),
+    offersCreation && button("New key", () => createKey(prefix), { id: "create" }),
   );
 }
 

@@ -6,7 +6,7 @@ import { callWithLeader, mapConcurrently, requestJson } from "./api.js";
 import { abbreviate, bytesOf, encodeText, endOfPrefix, escapeBytes } from "./bytes.js";
 import { button, h, meter, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
-import { count, duration, hexadecimal, plural } from "./format.js";
+import { count, duration, hexadecimal, plural, workerName } from "./format.js";
 import { linkTo } from "./route.js";
 import { refresh } from "./screen.js";
 import { session } from "./session.js";
@@ -178,8 +178,9 @@ function queueCard(queue, times) {
   );
 }
 
-function workerEffect({ table: name, node, job_count: total, jobs }) {
-  const removal = ["The worker ", h("b", {}, node), ` will be removed from ${name}. `];
+function workerEffect(worker) {
+  const { table: name, job_count: total, jobs } = worker;
+  const removal = ["The worker ", h("b", {}, workerName(worker)), ` will be removed from ${name}. `];
   if (!total) return h("p", {}, removal, "It runs no jobs now.");
   const rest = total > jobs.length ? `, and ${count(total - jobs.length)} more` : "";
   const keys = jobs.map((key) => abbreviate(encodeText(key), LABEL_BYTES)).join(", ");
@@ -220,8 +221,9 @@ function expiry(time) {
   return [`${duration(left)} of ${duration(time.grantedTTL)}`, meter(percent, percent < 25 ? "warn" : "")];
 }
 
-function workerLine({ table: name, node, job_count: total }) {
-  return h("p", {}, `worker ${node} of ${name}, ${plural(total, "running job")}`);
+function workerLine(worker) {
+  const jobs = plural(worker.job_count, "running job");
+  return h("p", {}, `worker ${workerName(worker)} of ${worker.table}, ${jobs}`);
 }
 
 function attachedKeys({ first_key, key_count, workers }) {
@@ -240,7 +242,7 @@ function leaseRow(lease, times, hidesWorkers) {
     h("td", { class: "mono" }, hexadecimal(lease.id)),
     h("td", {}, expiry(times.get(lease.id))),
     h("td", { class: "mono" }, lease.workers?.map(workerLine), attachedKeys(lease)),
-    h("td", {}, session.allowsChanges && revocation),
+    h("td", {}, session.allowsChanges && lease.is_revocable && revocation),
   );
 }
 
@@ -293,7 +295,8 @@ export function openLeases({ signal }) {
   async function load(previous) {
     const limit = wanted;
     const { store, doubt } = await openStore(signal);
-    const reading = await readIfChanged(store, previous?.reading, limit, () => readLeases(store, limit));
+    const choice = [limit, location.hash]; // a spread block takes its search from the URL
+    const reading = await readIfChanged(store, previous?.reading, choice, () => readLeases(store, limit));
     const times = await readTimes(store, reading.content);
     return { reading, times, limit, isPartial: !store.coversPrefix(""), doubt: doubt || reading.doubt };
   }

@@ -5,14 +5,14 @@ import { followCluster } from "./cluster.js";
 import { button, byId, h, patch } from "./dom.js";
 import { openKeys } from "./keys.js";
 import { openLeases } from "./leases.js";
-import { openLogin } from "./login.js";
+import { logOut, openLogin } from "./login.js";
 import { openMachines } from "./machines.js";
 import { openMembers } from "./members.js";
 import { openRaft } from "./raft.js";
 import { currentRoute, linkTo } from "./route.js";
 import { present, redraw, refresh } from "./screen.js";
 import { openServices } from "./services.js";
-import { logOut, session } from "./session.js";
+import { session } from "./session.js";
 import { toggleTheme } from "./theme.js";
 import { openTop } from "./top.js";
 

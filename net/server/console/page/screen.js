@@ -9,6 +9,7 @@ const CHECK_MS = 200;
  * @typedef {object} View
  * @property {import("./feed.js").Feed} feed
  * @property {(data: object, isStale: boolean) => *} render Returns the children of the page's main element.
+ * @property {boolean} [needsNoData] Whether to call `render` even if the feed has no data.
  * @property {string} [requirement] The permission that the view needs, as in "the root role".
  */
 
@@ -48,8 +49,8 @@ function staleMark({ data, requestedAt }, staleness) {
   return h("p", {}, h("b", {}, title), ` ${staleness}`, links.length > 0 && [" Other members:", links]);
 }
 
-function content({ feed, render, requirement }, staleness) {
-  if (feed.data) return render(feed.data, Boolean(staleness));
+function content({ feed, render, needsNoData, requirement }, staleness) {
+  if (feed.data || needsNoData) return render(feed.data, Boolean(staleness));
   if (!feed.isDenied) return note(staleness ? "This view will appear when its data arrives." : "Loading ...");
   return h("p", { class: "alarm" }, `Permission denied: this view requires ${requirement ?? "other roles"}.`);
 }

@@ -1,10 +1,12 @@
 // The user's login, and whether the user has allowed changes.
 
-import { currentRoute, linkTo } from "./route.js";
+import { forgetVisits, replaceFragment } from "./visits.js";
 
 /** The user of the page's dialog, notice and URL. Unlike the login, this outlasts a token. */
 let owner = sessionStorage.getItem("user") ?? "";
 let ownerEnd = new AbortController();
+/** The owner's URL fragment when the token was rejected, and what has replaced it since; or null. */
+let hiddenPlace = null;
 
 export const session = {
   token: sessionStorage.getItem("token") ?? "",
@@ -21,9 +23,8 @@ export const session = {
 
 /** Cancel the requests of the previous user, and discard what that user has seen and typed. */
 function changeOwner(user) {
-  // Without a previous user, the URL is a link that has led to the login.
-  if (owner) history.replaceState(null, "", linkTo(currentRoute().view));
   owner = user;
+  hiddenPlace = null;
   ownerEnd.abort();
   ownerEnd = new AbortController();
   session.signal = ownerEnd.signal;
@@ -32,6 +33,9 @@ function changeOwner(user) {
 /** Use this token from now on. Both arguments are empty if auth is disabled. */
 export function startSession(user, token) {
   if (user !== owner) changeOwner(user);
+  // If the URL has changed during the login, the user has opened a link.
+  if (hiddenPlace?.replacement === location.hash) replaceFragment(hiddenPlace.fragment);
+  hiddenPlace = null;
   sessionStorage.setItem("user", user);
   sessionStorage.setItem("token", token);
   Object.assign(session, { user, token, needsLogin: false, allowsChanges: false });
@@ -41,13 +45,21 @@ export function startSession(user, token) {
 /** Discard the token and require a login. The same user can then continue. */
 export function endSession() {
   if (session.needsLogin) return;
-  sessionStorage.clear();
+  // Without a user, the URL is a link that has led to the login.
+  if (session.user) {
+    const fragment = location.hash;
+    forgetVisits();
+    hiddenPlace = { fragment, replacement: location.hash };
+  }
+  sessionStorage.removeItem("user");
+  sessionStorage.removeItem("token");
   Object.assign(session, { user: "", token: "", needsLogin: true, allowsChanges: false });
   session.onChange();
 }
 
 /** Like `endSession`, but keep nothing for the next login. */
-export function logOut() {
+export function discardSession() {
   changeOwner("");
   endSession();
+  hiddenPlace = null;
 }

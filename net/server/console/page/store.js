@@ -2,7 +2,7 @@
 // member reports whether a quorum has confirmed that this copy is current, and which keys the user may read.
 
 import { call, requestJson } from "./api.js";
-import { bytesOf, endOfPrefix, isBefore, UNBOUNDED } from "./bytes.js";
+import { bytesOf, endOfPrefix, hexOfByte, isBefore, UNBOUNDED } from "./bytes.js";
 
 const NO_QUORUM = "The member that serves this page cannot reach a quorum, so it may lack recent changes.";
 /** A read that takes longer is repeated only after `REST_FACTOR` times its duration. */
@@ -10,6 +10,14 @@ const COSTLY_MS = 1500;
 const REST_FACTOR = 4;
 
 /** @typedef {{start: string, end: string}} Range Its end is exclusive, or `UNBOUNDED`. */
+
+function rangeOf([start, end]) {
+  return { start: bytesOf(start), end: bytesOf(end) };
+}
+
+function contains(ranges, key) {
+  return ranges.some(({ start, end }) => start <= key && isBefore(key, end));
+}
 
 /** The member's data at one revision, as far as the user may read it. */
 export class Store {
@@ -25,7 +33,9 @@ export class Store {
     this.applied = status.applied;
     this.hasV2 = status.has_v2;
     /** @type {Range[]} The readable keys: sorted, and neither overlapping nor adjacent. */
-    this.grants = status.readable.map(([start, end]) => ({ start: bytesOf(start), end: bytesOf(end) }));
+    this.grants = status.readable.map(rangeOf);
+    /** @type {Range[]} Likewise, the writable keys. */
+    this.writeGrants = status.writable.map(rangeOf);
     this.signal = signal;
   }
 
@@ -48,7 +58,12 @@ export class Store {
 
   /** Return whether the user may read this key. */
   coversKey(key) {
-    return this.grants.some(({ start, end }) => start <= key && isBefore(key, end));
+    return contains(this.grants, key);
+  }
+
+  /** Return whether the user may write this key. */
+  mayWrite(key) {
+    return contains(this.writeGrants, key);
   }
 
   /**
@@ -68,6 +83,16 @@ export class Store {
   async get(key, options) {
     const { kvs } = await this.read({ start: key, end: "" }, options);
     return kvs[0] ?? null;
+  }
+
+  /**
+   * Return the deletion because of which a key was absent at a revision, or null if none has a history.
+   * As in a watch event, it is a `KeyValue` with only `key` and `mod_revision`.
+   */
+  async getDeletion(key, revision = this.revision) {
+    const query = `key=${Array.from(key, hexOfByte).join("")}&revision=${revision}`;
+    const deletion = await requestJson(`/ui/deletion?${query}`, { signal: this.signal });
+    return deletion.revision && { key: btoa(key), mod_revision: deletion.revision };
   }
 
   /** Return the number of readable keys with this prefix. */

@@ -70,13 +70,21 @@ async function list(store, prefix, wanted) {
   return listing;
 }
 
-/** Return `{kv, older, change}` for the write that stored `kv`. Without `older`, the history ends there. */
+/**
+ * Return `{kv, older, change}` for the write that stored `kv`, or for a deletion, which has no version.
+ * Without `older`, the history ends there.
+ */
 async function readWrite(store, kv) {
+  const key = bytesOf(kv.key);
   const value = bytesOf(kv.value);
-  if (kv.version === "1") return { kv, older: null, change: describeChange(null, value) };
+  const revision = String(BigInt(kv.mod_revision) - 1n);
+  if (kv.version === "1") {
+    return { kv, older: await store.getDeletion(key, revision), change: describeChange(null, value) };
+  }
   try {
-    const older = await store.get(bytesOf(kv.key), { revision: String(BigInt(kv.mod_revision) - 1n) });
-    return { kv, older, change: describeChange(bytesOf(older.value), value) };
+    const older = await store.get(key, { revision });
+    const change = kv.version ? describeChange(bytesOf(older.value), value) : { summary: "Deleted." };
+    return { kv, older, change };
   } catch (error) {
     if (error.code !== OUT_OF_RANGE) throw error;
     return { kv, older: null, change: { summary: "The history before this revision has been compacted." } };
@@ -104,38 +112,65 @@ async function describeLease(store, id) {
   return `${hexadecimal(id)}, expires in ${duration(TTL)} unless renewed`;
 }
 
-/** Return the details of a key. `previous` is the last result for the same key, or null. */
-async function readKey(store, key, revisions, previous) {
-  const isReadable = store.coversKey(key);
-  const head = isReadable ? await store.get(key, { keys_only: true }) : null;
-  if (!head) return { key, isReadable, kv: null, longerKeys: await store.count(key) };
-  const isUnchanged = previous?.kv?.mod_revision === head.mod_revision;
-  const kv = isUnchanged ? previous.kv : await store.get(key);
-  const display = isUnchanged
+/** Return the `ValueDisplay` of a `KeyValue`. An unchanged value keeps what the user has expanded. */
+function displayOf(kv, previous) {
+  const bytes = bytesOf(kv.value);
+  return previous?.display?.bytes === bytes
     ? previous.display
-    : new ValueDisplay(bytesOf(kv.value), previous?.display?.preferred);
-  const history = await readHistory(store, kv, revisions, previous?.history ?? []);
-  return { key, kv, display, history, lease: await describeLease(store, kv.lease) };
+    : new ValueDisplay(bytes, previous?.display?.preferred);
 }
 
-function missingKey({ key, isReadable, longerKeys }) {
-  const link = h("a", { href: linkTo("keys", { prefix: key }) }, plural(longerKeys, "key"));
-  const denied = "Your roles do not allow you to read this key.";
-  return [
-    note(isReadable ? "Key not found. It will appear here when it is written." : denied),
-    longerKeys > 0 && h("p", {}, "It is the prefix of ", link, "."),
-  ];
+/** Like `readKey`, for a key that does not exist. If it was deleted, `display` has its last value. */
+async function readMissingKey(store, key, revisions, previous) {
+  const isReadable = store.coversKey(key);
+  const deletion = isReadable ? await store.getDeletion(key) : null;
+  const history = await readHistory(store, deletion, revisions, previous?.history ?? []);
+  const last = history[0]?.older;
+  const display = last && displayOf(last, previous);
+  return { key, isReadable, kv: null, display, history, longerKeys: await store.count(key) };
+}
+
+/** Return the details of a key. `previous` is the last result for the same key, or null. */
+async function readKey(store, key, revisions, previous) {
+  const head = store.coversKey(key) ? await store.get(key, { keys_only: true }) : null;
+  if (!head) return readMissingKey(store, key, revisions, previous);
+  const isUnchanged = previous?.kv?.mod_revision === head.mod_revision;
+  const kv = isUnchanged ? previous.kv : await store.get(key);
+  const display = isUnchanged ? previous.display : displayOf(kv, previous);
+  const history = await readHistory(store, kv, revisions, previous?.history ?? []);
+  const lease = await describeLease(store, kv.lease);
+  return { key, kv, display, history, lease, isWritable: store.mayWrite(key) };
 }
 
 function historyItem({ kv, change }) {
-  const title = h("h4", {}, `Revision ${kv.mod_revision}`, h("small", {}, `version ${kv.version}`));
-  return h("li", {}, title, renderChange(change));
+  const version = kv.version && h("small", {}, `version ${kv.version}`);
+  return h("li", {}, h("h4", {}, `Revision ${kv.mod_revision}`, version), renderChange(change));
+}
+
+function historySection(history, showOlder) {
+  const writes = h("ol", { class: "past" }, history.map(historyItem));
+  const older = history.at(-1).older && button("Older revisions", showOlder);
+  return h("section", {}, h("h3", {}, "History"), writes, older);
+}
+
+function missingKey({ key, isReadable, display, history, longerKeys }, showOlder) {
+  const link = h("a", { href: linkTo("keys", { prefix: key }) }, plural(longerKeys, "key"));
+  const prefixNote = longerKeys > 0 && h("p", {}, "It is the prefix of ", link, ".");
+  if (!isReadable) return [note("Your roles do not allow you to read this key."), prefixNote];
+  if (!display) return [note("Key not found. It will appear here when it is written."), prefixNote];
+  const deletion = h("b", {}, `This key was deleted at revision ${history[0].kv.mod_revision}.`);
+  return [
+    h("p", { class: "warn" }, deletion, " Its last value is below."),
+    prefixNote,
+    display.render(),
+    historySection(history, showOlder),
+  ];
 }
 
 /** Return the elements for a result of `readKey`. */
 function renderKey(details, showOlder) {
-  const { kv, display, history, lease } = details;
-  if (!kv) return missingKey(details);
+  const { kv, display, history, lease, isWritable } = details;
+  if (!kv) return missingKey(details, showOlder);
   const facts = [
     fact("Revision", kv.mod_revision),
     fact("Version", kv.version),
@@ -145,13 +180,11 @@ function renderKey(details, showOlder) {
   ];
   const edit = button("Edit", () => editKey(kv), { id: "edit" });
   const remove = button("Delete ...", () => deleteKey(kv), { id: "delete", class: "danger" });
-  const writes = h("ol", { class: "past" }, history.map(historyItem));
-  const older = history.at(-1).older && button("Older revisions", showOlder);
   return [
     h("dl", { class: "facts" }, facts),
     display.render(),
-    session.allowsChanges && h("div", { class: "row" }, edit, remove),
-    h("section", {}, h("h3", {}, "History"), writes, older),
+    session.allowsChanges && isWritable && h("div", { class: "row" }, edit, remove),
+    historySection(history, showOlder),
   ];
 }
 

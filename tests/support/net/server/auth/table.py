@@ -461,6 +461,8 @@ JOBS = [
     *_JOB_ROWS,
     *_in_transaction(_JOB_ROWS[-1:]),
     Row("GET /ui/leases?limit=99", b"", USERS, b"shop.jobs", only_to=READS_WHOLE),
+    Row("GET /ui/leases?limit=99", b"", USERS, b'"id":"%d"' % WORKER_LEASE, only_to=READS_WHOLE),
+    Row("GET /ui/leases?limit=99", b"", USERS, b'"is_revocable":true,"workers"', only_to=EDITS_WHOLE),
 ]
 
 _OPEN = _SHOP | {"name": "first", "action": "OPEN"} | _held(b"k/a")
@@ -541,7 +543,12 @@ async def _own_id(server: Any) -> bytes:
 CONSOLE = [
     *(Row(f"GET {path}", b"", ANYONE) for path in _STATIC),
     Row("GET /ui/cluster", b"", USERS, b"n1"),
-    Row("GET /ui/status", b"", USERS, b'["ay8=","azA="]', only_to=READS_WHOLE - ROOT),  # k/ to k0
+    Row("GET /ui/status", b"", USERS, b'"readable":[["ay8=","azA="]', only_to=READS_WHOLE - ROOT),  # k/ to k0
+    Row("GET /ui/status", b"", USERS, b'"writable":[["ay8=","azA="]', only_to=WRITES_WHOLE - ROOT),
+    Row(f"GET /ui/deletion?key={b'k/a'.hex()}&revision=2", b"", READS_PART, b"revision"),
+    Row(f"GET /ui/deletion?key={b'k/b'.hex()}&revision=2", b"", READS_WHOLE, b"revision"),
+    Row("GET /ui/leases?limit=9", b"", USERS, b'"id":"%d"' % EMPTY_LEASE, only_to=ROOT),
+    Row("GET /ui/leases?limit=9", b"", USERS, b'"ay9h","is_revocable":true', only_to=EDITS_WHOLE),
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
     Row("POST /ui/lead", _own_id, ROOT),
     Row("GET /ui/raft/trace", b"", ROOT),
@@ -618,6 +625,8 @@ TABLE = {
     "monitoring": Section(MONITORING),
     "own monitoring": Section(OWN_MONITORING, "tercet"),
     "console": Section(CONSOLE, "tercet"),
+    # No row can follow this one, which revokes the callers' tokens.
+    "logout": Section([Row("POST /ui/logout", b"", USERS, b'"is_revoked":true')], "tercet"),
     "calls": Section(CALLS, "machines", _MACHINE_DATA),
     "batches": Section(BATCHES, "machines", _MACHINE_DATA),
     "jobs": Section(JOBS, "machines", _MACHINE_DATA),

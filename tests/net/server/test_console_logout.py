@@ -1,0 +1,84 @@
+"""A logout revokes one token on every member, and leaves the user's other tokens alone."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tercet.core.apply_version import LOGOUTS
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from tests.support.net.membership import leader_of
+from tests.support.net.server.console_requests import request
+from tests.support.simulated_cluster import in_cluster
+
+
+async def call(sim: SimWorld, name: str, method: str, /, **fields: Any) -> Any:
+    status, _, body = await request(sim, name, "POST", f"/v3/{method}", json.dumps(fields).encode())
+    assert status == 200, body
+    return json.loads(body)
+
+
+async def log_in_twice(sim: SimWorld, name: str) -> list[str]:
+    """Enable auth, and return two tokens of root."""
+    await sim.sleep(2)  # the cluster then has its apply version
+    await call(sim, name, "auth/user/add", name="root", password="secret")
+    await call(sim, name, "auth/user/grant", user="root", role="root")
+    await call(sim, name, "auth/enable")
+    logins = [await call(sim, name, "auth/authenticate", name="root", password="secret") for _ in range(2)]
+    return [login["token"] for login in logins]
+
+
+async def log_out(sim: SimWorld, name: str, token: str) -> Any:
+    _, _, body = await request(sim, name, "POST", "/ui/logout", b"", f"Authorization: {token}")
+    return json.loads(body)
+
+
+async def read_statuses(sim: SimWorld, name: str, tokens: list[str]) -> list[int]:
+    """Return the HTTP status of a read of the member's own copy, for each token."""
+    message = b'{"key": "aw==", "serializable": true}'
+    headers = [f"Authorization: {token}" for token in tokens]
+    return [(await request(sim, name, "POST", "/v3/kv/range", message, header))[0] for header in headers]
+
+
+def test_logout_waits_for_a_slow_member_and_keeps_the_auth_revision() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        serving, slow = (name for name in cluster.names if name != leader)
+        tokens = await log_in_twice(sim, leader)
+        assert await read_statuses(sim, slow, tokens) == [200, 200]
+        revision = (await call(sim, leader, "auth/status"))["authRevision"]
+        for link in sim.network.links([leader], [slow]):
+            link.extra_latency = 200_000_000
+        assert await log_out(sim, serving, tokens[0]) == {"is_revoked": True}
+        for name in (slow, leader, serving):
+            assert await read_statuses(sim, name, tokens) == [401, 200], name
+        assert (await call(sim, leader, "auth/status"))["authRevision"] == revision
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4)
+
+
+def test_member_that_was_down_during_a_logout_rejects_the_token_after_its_replay() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        absent = next(name for name in cluster.names if name != leader)
+        tokens = await log_in_twice(sim, leader)
+        sim.kill(absent)
+        assert await log_out(sim, leader, tokens[0]) == {"is_revoked": True}
+        sim.restart(absent)
+        await sim.sleep(5)
+        await call(sim, absent, "auth/status")  # a linearizable read
+        assert await read_statuses(sim, absent, tokens) == [401, 200]
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4)
+
+
+def test_logout_is_rejected_until_all_members_are_upgraded() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        tokens = await log_in_twice(sim, leader)
+        assert "upgrade all members" in (await log_out(sim, leader, tokens[0]))["message"]
+        assert await read_statuses(sim, leader, tokens) == [200, 200]
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4, max_apply_version=LOGOUTS - 1)
