@@ -50,6 +50,10 @@ _HEADLINE_CHARS = 120  # in the story; pytest prints the whole error above it
 _LONG_FAULT_MS_MIN = 20_000
 _ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
+_EARLY_CHECK_ADVICE = (
+    "The check failed before world.wait_until_healed(). If it need not hold during or right after a fault,",
+    "await that call first, and then give the programs time to recover.",
+)
 _TIMEOUTS = (TimeoutError, trio.TooSlowError, SimTimeout, SimulationStuck, Deadlock)
 
 
@@ -68,6 +72,8 @@ def format_failure(result: SimulationResult, commands: list[str], original: Simu
     lines += _format_faults(faults)
     lines += describe_disk_assumption(result, original.passes_if)
     lines += _describe_long_fault(result.plan)
+    if result.has_checked_early:
+        lines += _EARLY_CHECK_ADVICE
     story = tell_story(events)
     lines += format_explanation(events, story)
     source = format_source(story)
