@@ -116,6 +116,26 @@ def test_cancelled_attempt_keeps_its_place_and_cannot_write(slots: int, group: s
     run(scenario)
 
 
+def test_conflict_after_the_deletion_of_the_job_names_the_remedies() -> None:
+    messages = []
+
+    async def task(db: Client, key: int, value: str, held: Attempt) -> None:
+        await db.call(Queue.finish, key, "done", held=held)
+        try:
+            await db.call(Queue.add, [], held=held)
+        except tercet.Conflict as error:
+            messages.append(str(error))
+
+    async def scenario(world: SimulatedWorld, db: Client) -> None:
+        async with db.work(Queue.jobs, task, db, slots=1, grace=5):
+            await db.call(Queue.add, [1])
+            await wait_for_counts(db, jobs=0)
+
+    run(scenario)
+    [message] = messages
+    assert "add another job" in message and "held=tercet.UNFENCED" in message
+
+
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 @pytest.mark.parametrize("is_in_thread", [False, True])
 def test_task_continues_after_its_command_has_deleted_its_job(backend: str, is_in_thread: bool) -> None:
