@@ -324,5 +324,5 @@ async def test_full_database_rejects_the_writes_of_a_task_that_need_space(
 def test_limits_and_defaults_match_the_code() -> None:
     defaults = tercet.job_options()
     assert f"After {defaults.max_attempts} attempts" in GUIDE
-    assert f"up to {defaults.max_backoff / 60:g} to" in GUIDE
+    assert f"stops growing at {defaults.max_backoff / 60:g} minutes" in GUIDE
     assert f"at most {options.SLOTS_MAX:,} slots and {options.LABELS_MAX} labels" in GUIDE
