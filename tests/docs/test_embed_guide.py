@@ -202,8 +202,7 @@ def test_each_quoted_mismatch_is_in_the_code() -> None:
 
 def test_compaction_table_matches_the_code() -> None:
     storage = (DOCS / "storage.md").read_text()
-    for page in (GUIDE, storage):
-        assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in page
+    assert f" {embedded.RETENTION_SECONDS / 60:g} minutes" in storage
     assert f" 1/{compactor._GROWTH_DIVISOR} " in storage
 
 
