@@ -12,7 +12,7 @@ The programs are the tables of the TOML files in this directory. A table has the
 | ``python`` | The oldest version that can run the program, such as ``[3, 14]``. |
 | ``refused`` | The simulator raises an ``Escape`` that matches this regular expression. |
 | ``remedy`` | With ``refused``: a command that follows the message's advice, and behaves like Python. |
-| ``differs`` | The words with which docs/simulated-hosts.md explains a known difference. |
+| ``differs`` | The words of docs/simulated-hosts.md or ``CommandProgram`` for a known difference. |
 | ``simulated`` | With ``differs``: a regular expression for the output, or for the error of the test. |
 """
 
@@ -40,7 +40,7 @@ import pytest
 from tercet.sim.applications.commands.command_line import default_environment
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.preemption import Preempt
-from tercet.sim.testbed.host import ProgramExited
+from tercet.sim.testbed.host import CommandProgram, ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
 
 pytestmark = [
@@ -257,5 +257,7 @@ def test_known_difference_is_documented(name: str, tmp_path: Path) -> None:
         simulated = f"the test fails with {error!r}"
     assert re.search(program.simulated, simulated)
     assert not re.search(program.simulated, on_linux.stdout)
-    is_documented = program.differs in " ".join(REFERENCE.read_text(encoding="utf-8").split())
+    docstring = str(CommandProgram.__doc__).replace("``", "`")
+    documentation = f"{REFERENCE.read_text(encoding='utf-8')} {docstring}"
+    is_documented = program.differs in " ".join(documentation.split())
     assert is_documented
