@@ -47,7 +47,7 @@ _WATCH_SECONDS: Final = 3.0
     "signed-tokens",
     checks="token guarantee",
     pause_ms=500,
-    summary="The same with JWTs, which every change to users invalidates.",
+    summary="Like `tokens`, with JWTs, which every change to users invalidates.",
     gateway=False,
     faults={"auth": 0},
     needs_calm=True,
