@@ -41,6 +41,10 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
         tercet.Fault(at=500, kind="power-cut", duration=800, targets=("leader",))
         tercet.Fault(at=0, kind="kill", duration=400, targets=("self",), event="send", host="a", count=3)
 
+    In a replay argument, ``pause@0+500:self~change2:a/role=leader`` pauses ``a`` when its exposed ``role``
+    becomes "leader" for the second time. ``kill@0+5:self~message1:a/type-vote`` kills it at its first message
+    whose first words are "type" and "vote". Only words of at least four letters in the first 32 bytes count.
+
     Attributes:
         at: When it starts, in ms since the start of the fault phase. With ``event``, events count from then.
         kind: The name of its kind, such as "power-cut".
