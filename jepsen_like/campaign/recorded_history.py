@@ -11,7 +11,9 @@ from tercet.sim.recording.timeline import CallEvent, FaultEvent, NoteEvent, Time
 from tercet.sim.story.selection import Story, tell_story
 from tercet.sim.story.text import Clock, Labels, format_story
 
-from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes, stale_read
+from ..checkers.evidence import SHOWN_WRITES_MAX, excluded_writes
+from ..checkers.models import MODELS, Register
+from ..checkers.register_conflict import Namer, find_conflict
 from ..checkers.verdict import Verdict
 from ..history.format import History, Operation
 from .failure_timeline import INSTANT_NS, FailureTimeline
@@ -32,6 +34,7 @@ class ExplainedHistory(NamedTuple):
     Attributes:
         violations: One, or none if the verdict is unknown although the checker has found a contradiction.
         events: Those that ``story`` has chosen from.
+        conflict: One sentence on why the marked calls conflict, or "".
         caveats: Sentences on the operations that the story lacks.
     """
 
@@ -40,16 +43,17 @@ class ExplainedHistory(NamedTuple):
     events: list[TimelineEvent]
     story: Story
     clock: Clock
+    conflict: str
     caveats: list[str]
 
     def lines(self) -> list[str]:
         """Return the story as text, with a heading."""
-        return [*format_story(self.story, Labels(self.events, self.clock)), *self.caveats]
+        story = format_story(self.story, Labels(self.events, self.clock))
+        return [*story, *filter(None, [self.conflict]), *self.caveats]
 
 
 def explain_history(history: History, verdict: Verdict, process_prefix: str) -> ExplainedHistory:
     """Return the story of a verdict. A process's name is ``process_prefix`` followed by its number."""
-    verdict = replace(verdict, core=stale_read(history.operations, verdict) or verdict.core)
     times = [operation.invoke for operation in history.operations]
     # No format states its unit of time. Times that merely number the events are close together, whereas
     # nanoseconds are far apart.
@@ -64,6 +68,11 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
         process_prefix=process_prefix,
         has_clock=has_clock,
     )
+    clock = _MICROSECONDS if has_clock else _POSITIONS
+    verdict, conflict = _with_decisive_calls(
+        history, verdict, name=lambda call: f"the {call.f} at {clock.format(timeline.event_of(call).at)}"
+    )
+    timeline = replace(timeline, verdict=verdict)
     violations = timeline.with_history_violation([])
 
     earlier = _operations_until_violation(history, verdict)
@@ -92,8 +101,20 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     marked_lines = sum(line.events[0].is_suspect for line in story.lines)
     if marked_lines < marked_events:
         caveats.append(f"The check has named {len(verdict.core):,} operations. --json lists them all.")
-    clock = _MICROSECONDS if has_clock else _POSITIONS
-    return ExplainedHistory(history, violations, events, story, clock, caveats)
+    return ExplainedHistory(history, violations, events, story, clock, conflict, caveats)
+
+
+def _with_decisive_calls(history: History, verdict: Verdict, name: Namer) -> tuple[Verdict, str]:
+    """Replace the core of a register with the calls of a conflict. Also return its sentence, or ""."""
+    if not isinstance(MODELS.get(verdict.checker), Register) or verdict.process is None:
+        return verdict, ""
+    blamed = [call for call in verdict.core if call.process == verdict.process]
+    culprit = max(blamed, key=lambda call: call.invoke)
+    conflict = find_conflict(history.operations, culprit, history.header.initial, name)
+    if conflict is None:
+        return verdict, ""
+    # A write in the conflict may end after the culprit, which would otherwise move the violation.
+    return replace(verdict, core=conflict.calls, time=culprit.returned or 0), conflict.sentence
 
 
 def _operations_until_violation(history: History, verdict: Verdict) -> list[Operation]:

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from math import inf
 from typing import Final
 
 from ..history.format import History, Operation, Response, Txn
-from .models import MODELS, Register, register_state
-from .verdict import Outcomes, Verdict
+from .models import MODELS, register_state
+from .verdict import Outcomes
 
 _READS: Final = ("read", "get")
 _WRITES: Final = ("write", "put", "append", "cas", "txn", "delete")
@@ -110,44 +109,6 @@ def excluded_writes(operations: Sequence[Operation], core: Sequence[Operation]) 
         excluded += writes if failed == earlier else [call for call in failed if call.f != "cas"]
     end = max(observed.values())
     return sorted(dict.fromkeys(excluded), key=lambda call: abs(call.invoke - end))
-
-
-def stale_read(operations: Sequence[Operation], verdict: Verdict) -> tuple[Operation, ...]:
-    """Return three calls that show a register's violation, or () if it is not a stale read.
-
-    They are the last write of a value, a later call that proves its replacement, and a still later call that
-    observes the value. A failing core also has every earlier write of the value, and what those depend on.
-    """
-    if not isinstance(MODELS.get(verdict.checker), Register) or verdict.process is None:
-        return ()
-    blamed = [call for call in verdict.core if call.process == verdict.process]
-    reader = max(blamed, key=lambda call: call.invoke)
-    observed = set(_values_read(reader))
-    earlier = [
-        call
-        for call in operations
-        if call.key == reader.key and call.invoke < _end_of(reader) and call.invoke != reader.invoke
-    ]
-    effective = [call for call in earlier if call.outcome != "fail" and not _is_rejected_cas(call)]
-    sources = [call for call in effective if observed.intersection(_values_written(call))]
-    if not sources:
-        return ()
-    source = max(sources, key=_end_of)
-    between = [call for call in effective if _end_of(source) < call.invoke and _end_of(call) < reader.invoke]
-    writes = [call for call in between if call.f != "read"]
-    other_reads = [call for call in between if observed.isdisjoint(_values_read(call))]
-    if not writes and not other_reads:
-        return ()
-    return source, min(writes or other_reads, key=_end_of), reader
-
-
-def _end_of(call: Operation) -> float:
-    """Return the last time at which a call may take effect."""
-    return inf if call.returned is None else call.returned
-
-
-def _is_rejected_cas(call: Operation) -> bool:
-    return call.f == "cas" and call.result is False
 
 
 def _may_produce(write: Operation, written: object, value: object) -> bool:

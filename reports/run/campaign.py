@@ -21,7 +21,7 @@ from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
 
 from .chart import shortened
 from .table import draw_table
-from .template import fill_template, folded_section
+from .template import fill_template, folded_section, paragraphs
 
 _ROWS_MAX: Final = 2000
 _REASON_CHARS_MAX: Final = 400
@@ -40,19 +40,15 @@ def render_campaign_page(directory: Path) -> str:
     parts = {
         "TITLE": f"Campaign of seeds {seeds}: {summary.verdict}",
         "LOOK": summary.verdict,
-        "SUMMARY": _paragraphs([*total_lines(summary), *problem_lines(summary)]),
+        "SUMMARY": paragraphs([*total_lines(summary), *problem_lines(summary)]),
         "CAUSES": "".join(_cause(cause, directory) for cause in group_by_cause(stored.outcomes)),
         "REQUEST": _request_for_report(stored.outcomes, directory),
         "RUNS": _runs(stored.outcomes, directory),
-        "APPENDIX": folded_section("Faults and features", _paragraphs(activity_lines(summary)))
+        "APPENDIX": folded_section("Faults and features", paragraphs(activity_lines(summary)))
         + folded_section("Coverage", _coverage(summary))
         + folded_section("Settings", _settings(stored.settings)),
     }
     return fill_template("page/campaign.html", parts)
-
-
-def _paragraphs(texts: Sequence[str]) -> str:
-    return "".join(f"<p>{escape(text)}</p>" for text in texts if text)
 
 
 def _has_report(outcome: RunResult, directory: Path) -> bool:
@@ -76,7 +72,7 @@ def _cause(cause: Cause, directory: Path) -> str:
     shrunk_page = f"seed-{example.seed}/shrunk/report.html"
     if (directory / shrunk_page).is_file():
         runs += f', and was <a href="{shrunk_page}">shrunk</a>'
-    texts = _paragraphs([shortened(reason, _REASON_CHARS_MAX), guarantee, known_issue(example)])
+    texts = paragraphs([shortened(reason, _REASON_CHARS_MAX), guarantee, known_issue(example)])
     return f"<h2>{escape(headline)}</h2>{texts}<p>{runs}.</p>"
 
 

@@ -38,7 +38,7 @@ from .latencies import latency_section
 from .load import load_section
 from .logs import log_table
 from .story import number_labels, render_stories
-from .template import asset, fill_template, folded_section
+from .template import asset, fill_template, folded_section, paragraphs
 from .timeline import Steps, event_rows, line_row, member_rows
 
 _ZOOM_THRESHOLD = 0.4  # a failure that spans less than this fraction of the run gets a zoomed chart
@@ -90,7 +90,7 @@ def render_report(run: StoredRun) -> str:
         "LOOK": outcome.verdict,
         "WHERE": escape(_run_summary(run)),
         "PROMISE": escape(guarantee),
-        "REASON": "".join(f"<p>{escape(text)}</p>" for text in reasons if text),
+        "REASON": paragraphs(reasons),
         "DETAILS": _details(further_text),
         "PANICS": _panics(run),
         "STORY": story_html + player.hypothetical_link,
@@ -126,7 +126,7 @@ def render_history_report(explained: ExplainedHistory, name: str) -> str:
         "LOOK": "invalid history",
         "WHERE": escape(" ".join([summary, *explained.caveats])),
         "PROMISE": escape(guarantee),
-        "REASON": f"<p>{escape(lead)}</p>",
+        "REASON": paragraphs([lead, explained.conflict]),
         "DETAILS": _details(further_text),
         "PANICS": "",
         "STORY": render_stories(explained.story, events, clock=explained.clock),
@@ -184,8 +184,7 @@ def _lead_and_further_text(texts: Sequence[str]) -> tuple[str, list[str]]:
 def _details(sentences: list[str]) -> str:
     if not sentences:
         return ""
-    paragraphs = "".join(f"<p>{escape(sentence)}</p>" for sentence in sentences)
-    return f"<details><summary>More violations and details</summary>{paragraphs}</details>"
+    return f"<details><summary>More violations and details</summary>{paragraphs(sentences)}</details>"
 
 
 def _sentence(text: str) -> str:

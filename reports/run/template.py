@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from functools import cache
+from html import escape
 from importlib import resources
 
 
@@ -22,3 +24,8 @@ def folded_section(heading: str, html: str) -> str:
 def asset(name: str) -> str:
     """Return the text of a file of this package."""
     return (resources.files(__package__) / name).read_text(encoding="utf-8").rstrip()
+
+
+def paragraphs(texts: Iterable[str]) -> str:
+    """Return a paragraph for each text that is not empty."""
+    return "".join(f"<p>{escape(text)}</p>" for text in texts if text)

@@ -617,11 +617,44 @@ def test_story_marks_only_the_three_calls_of_a_stale_read(tmp_path: Path) -> Non
     assert marked_calls(tmp_path, [*earlier, *stale]) == ["8 write 2", "10 write 1", "14 read -> 2"]
 
 
-def test_story_marks_all_calls_if_an_unknown_write_explains_one_stale_read(tmp_path: Path) -> None:
-    unknown = done("write", 2, process=5, end="info")
-    stale = [*done("write", 2), *done("write", 1), *done("read", 2), *done("write", 1), *done("read", 2)]
-    marked = marked_calls(tmp_path, [*unknown, *stale])
-    assert marked[0].startswith("0 write 2") and {"6 read -> 2", "10 read -> 2"} <= set(marked)
+UNKNOWN_WRITE = done("write", 2, process=5, end="info")
+#: Each call is needed for the next one, so a core that is invalid on its own has all of them.
+PRELUDE = [*done("write", 2), *done("cas", "[2 1]"), *done("cas", "[1 3]"), *done("cas", "[3 2]")]
+READ_AFTER_WRITE = [*done("write", 1), *done("read", 2)]
+
+
+@pytest.mark.parametrize(("events", "marked", "sentence"), [
+    (
+        [*UNKNOWN_WRITE, *READ_AFTER_WRITE, *READ_AFTER_WRITE],
+        ["8 write 2 -> unknown ...", "10 write 1", "12 read -> 2", "14 write 1", "16 read -> 2"],
+        "The value must have changed to 2 between the write at 10 and the read at 12, and again between the "
+        "write at 14 and the read at 16, but only the write at 8 can have done that, and a call takes effect "
+        "at most once.",
+    ),
+    (
+        [*done("cas", "[3 2]", process=5, end="info"), *READ_AFTER_WRITE],
+        ["8 cas 3 to 2 -> unknown ...", "10 write 1", "12 read -> 2"],
+        "The value must have changed to 2 between the write at 10 and the read at 12, but no call can have "
+        "done that: the cas at 8 needs the value 3, which was not possible then.",
+    ),
+    (
+        [
+            *UNKNOWN_WRITE, *done("cas", "[2 4]", process=6, end="info"),
+            *READ_AFTER_WRITE, *done("write", 1), *done("read", 4),
+        ],
+        ["12 write 1", "14 read -> 2", "16 write 1", "18 read -> 4"],
+        "No order of the marked calls gives their results, whichever other writes have taken effect.",
+    ),
+], ids=["one write for two changes", "cas that cannot match", "one write for two values"])  # fmt: skip
+def test_story_marks_the_decisive_calls_and_says_why_they_conflict(
+    tmp_path: Path, events: list[str], marked: list[str], sentence: str
+) -> None:
+    assert marked_calls(tmp_path, [*PRELUDE, *events]) == marked
+    report = tmp_path / "report.html"
+    arguments = [str(tmp_path / "history"), "--report", str(report)]
+    output = CliRunner().invoke(check_command.check, arguments, obj=render_history_report).stdout
+    assert sentence in output.splitlines()
+    assert f"<p>{sentence}</p>" in report.read_text()
 
 
 def test_plans_of_a_campaign_are_not_histories(tmp_path: Path) -> None:
