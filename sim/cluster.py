@@ -130,7 +130,8 @@ class Cluster:
         #: The latest start of each member that has recovered its data, by name.
         self.registered: dict[str, SimMember] = {}
         #: Called with each such member before its first step.
-        self.on_registered: list[Callable[[SimMember], None]] = []
+        self.on_registered: list[Callable[[SimMember], None]] = [self._remember_name]
+        self._started_names: dict[int, str] = {}  # of all members that have ever started, by ID
         #: Like ``listeners``, but also called for a step that has raised, and after ``stop_observing``.
         self.recorders: list[StepListener] = []
         #: The hosts and the ports on which members have been configured to listen.
@@ -214,6 +215,17 @@ class Cluster:
                 config = self.config(name)
                 initial[member_id(config.initial_advertise_peer_urls, config.initial_cluster_token)] = name
         return initial | {replica.member_id: name for name, replica in self.replicas.items()}
+
+    def known_names(self) -> dict[int, str]:
+        """Like ``member_ids``, but include former members, and those that have not started yet."""
+        names = self.member_ids()
+        for replica in self.replicas.values():
+            for member in replica.members():
+                names[member.id] = member.name or self.host_at(member.peer_urls[0])
+        return names | self._started_names
+
+    def _remember_name(self, member: SimMember) -> None:
+        self._started_names[member.member_id] = member.name
 
     def config(self, name: str) -> MemberConfig:
         """Return a member's configuration."""

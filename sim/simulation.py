@@ -110,7 +110,7 @@ class Simulation:
         hypothetical: bool = True,
         slow_checkpoints: bool = False,
     ) -> None:
-        """Assemble the parts, and write the header of the trace. No member starts before ``boot``."""
+        """Assemble the parts. No member starts before ``boot``."""
         #: The hosts, the network and the virtual clock.
         self.sim = SimWorld(
             seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system, epoch_ns=epoch_ns
@@ -243,9 +243,9 @@ class Simulation:
         return [self._with_names(violation) for violation in violations]
 
     def _with_names(self, violation: Violation) -> Violation:
-        """Replace the decimal and hexadecimal IDs of current members with their names."""
+        """Replace the decimal and hexadecimal IDs of members with their names."""
         names = {}
-        for member_id, name in self.cluster.member_ids().items():
+        for member_id, name in self.cluster.known_names().items():
             names[str(member_id)] = name
             names[f"{member_id:x}"] = name
 

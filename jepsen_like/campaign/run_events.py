@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
 from tercet.sim.common.objects import ObjectId, ObjectKind
+from tercet.sim.faults.catalog import KINDS
 from tercet.sim.recording.timeline import (
     CallEvent,
+    CrashEvent,
     ElectionEvent,
+    FaultEvent,
+    HealEvent,
     RequestEvent,
     RestartEvent,
     SnapshotEvent,
@@ -35,6 +40,7 @@ def join_events(
         calls: Those of the history. Each has its client among its objects.
         recorded: Those of ``ClusterRecorder``; empty for real members, whose logs are in ``timeline``.
     """
+    timeline = _with_outages_ended_by_restarts(timeline)
     if recorded:  # the recorded steps show these events too, and also their causes
         timeline = [
             event for event in timeline if not isinstance(event, ElectionEvent | RestartEvent | SnapshotEvent)
@@ -61,6 +67,37 @@ def join_events(
         kept_calls.append(_with_objects_of(call, spanning or during[:1]))
     kept_recorded = [event for event in recorded if id(event) not in replaced_request_ids]
     return sorted([*timeline, *kept_calls, *kept_recorded], key=_time_order)
+
+
+def _with_outages_ended_by_restarts(timeline: Sequence[TimelineEvent]) -> list[TimelineEvent]:
+    """End each fault that stops hosts when they have started again, and omit its later heal.
+
+    A runbook, for example, kills a member and starts it with other flags, but never heals the kill.
+    """
+    crashes = [event for event in timeline if isinstance(event, CrashEvent)]
+    late_heals = set()
+    events: list[TimelineEvent] = []
+    for event in timeline:
+        if isinstance(event, FaultEvent) and event.fault in KINDS and KINDS[event.fault].family == "crash":
+            restart = _last_restart(event, crashes)
+            if restart < (inf if event.end is None else event.end):
+                late_heals.add((event.fault, event.targets, event.end))
+                events.append(replace(event, end=restart))
+                continue
+        if not isinstance(event, HealEvent) or (event.fault, event.targets, event.at) not in late_heals:
+            events.append(event)
+    return events
+
+
+def _last_restart(fault: FaultEvent, crashes: Sequence[CrashEvent]) -> float:
+    """Return when all hosts that a fault has stopped have started again, or infinity."""
+    down_until: dict[str, float] = {}
+    for crash in crashes:
+        is_target = not fault.targets or crash.host in fault.targets
+        # A crash also ends with the next one, as when a killed host loses power.
+        if is_target and crash.at in (fault.at, down_until.get(crash.host)):
+            down_until[crash.host] = inf if crash.end is None else crash.end
+    return max(down_until.values(), default=inf)
 
 
 def _requests_by_client(recorded: Sequence[TimelineEvent]) -> dict[ObjectId, list[RequestEvent]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.store import StoredLogLine, counted
+from tercet.sim.recording.trace_recorder import original_name
 
 from .chart import Window, shortened
 from .timeline import Steps
@@ -16,6 +18,16 @@ from .timeline import Steps
 _MAX_ROWS: Final = 24  # maximum rows
 _MAX_DETAIL_CHARS: Final = 160  # maximum characters of a line's details
 _BEFORE_SECONDS: Final = 1.0  # also show lines shortly before the window, which may show the cause
+_HEXADECIMAL: Final = re.compile(r"\b[0-9a-f]+\b")
+
+
+def with_names(lines: Iterable[StoredLogLine], names: Iterable[tuple[int, str]]) -> list[StoredLogLine]:
+    """Replace the hexadecimal IDs of members with their names, which are given as in a trace's header."""
+    by_id = {f"{node:x}": original_name(name) for node, name in names}
+    return [
+        replace(line, details=_HEXADECIMAL.sub(lambda word: by_id.get(word[0], word[0]), line.details))
+        for line in lines
+    ]
 
 
 def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | None) -> str:

@@ -36,7 +36,7 @@ from .campaign import render_campaign_page
 from .chart import NO_STEP, Bar, Row, Window, draw_chart
 from .latencies import latency_section
 from .load import load_section
-from .logs import log_table
+from .logs import log_table, with_names
 from .story import number_labels, render_stories
 from .template import asset, fill_template, folded_section, paragraphs
 from .timeline import Steps, event_rows, line_row, member_rows
@@ -79,7 +79,9 @@ def render_report(run: StoredRun) -> str:
         story_rows = _story_rows(story, Labels(run.timeline), steps)
     faults = event_rows((event for event in run.timeline if event.kind == "fault"), steps)
     whole_run = Window(0.0, max(outcome.virtual_seconds, 0.001) * _PAST_THE_END)
-    logs = log_table(run.logs, _zoom_window(story_rows, whole_run) or whole_run, steps)
+    logs = log_table(
+        with_names(run.logs, player.names), _zoom_window(story_rows, whole_run) or whole_run, steps
+    )
     lead, further_text = _lead_and_further_text(
         [str(violation) for violation in outcome.violations] or [outcome.reason]
     )
@@ -199,6 +201,7 @@ class _Player(NamedTuple):
     steps: Steps | None = None
     members: Sequence[Row] = ()
     hypothetical_link: str = ""
+    names: Sequence[tuple[int, str]] = ()  # of the members, by ID
 
 
 def _player_of(run: StoredRun, title: str) -> _Player:
@@ -215,7 +218,7 @@ def _player_of(run: StoredRun, title: str) -> _Player:
         branch = [step.kind for step in play.view.steps].index("hypothetical")
         link = f'<p><a href="#" data-step="{branch}">Show the hypothetical steps in the player</a></p>'
     page = base64.b64encode(zlib.compress(render_page([play]).encode(), 9)).decode()
-    return _Player(page, Steps(trace, play.view), members, link)
+    return _Player(page, Steps(trace, play.view), members, link, trace.header.members)
 
 
 def _story_rows(story: Story, labels: Labels, steps: Steps | None) -> list[Row]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from math import ceil
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ from tercet.sim.recording.timeline import (
     TimelineEvent,
     ViolationEvent,
 )
+from tercet.sim.recording.trace_recorder import original_name
 from tercet.sim.story.selection import StoryLine
 from tercet.sim.story.text import Labels, line_text
 
@@ -78,7 +80,7 @@ class Steps:
                 # A member's own event matches any of its steps. A call matches only one that the player
                 # shows.
                 is_shown = step.weight >= STATE_CHANGE or event.kind == "member"
-                if is_shown and step.node != NO_NODE and self._view.name_at(step) == member:
+                if is_shown and step.node != NO_NODE and original_name(self._view.name_at(step)) == member:
                     return position
         return self.at_seconds(end)
 
@@ -148,57 +150,71 @@ class _RolePeriod(NamedTuple):
     """The start of a time in which a member has one role and one term."""
 
     begin: float  # seconds
+    node: int  # the index in the view
     role: str  # or "down"
     term: int
     step: int  # the position of the step that starts the period
 
 
 def member_rows(view: View, violations: Sequence[Violation]) -> list[Row]:
-    """Return one row per member with its roles over time. A member that crashed is shown as down."""
+    """Return one row per member with its roles since its first start. One that has crashed is shown as down.
+
+    A member that replaces another one under the same name continues its row, because faults name only hosts.
+    """
     crash_times_ns = {
         violation.host: violation.seconds * _NS_PER_SECOND
         for violation in violations
         if violation.checker == Checker.CRASH and violation.seconds
     }
     end = view.steps[-1].time_ns / _NS_PER_SECOND if view.steps else 0.0
-    rows = []
+    nodes_by_name: dict[str, list[int]] = {}
     for node, (name, _) in enumerate(view.nodes):
-        periods = _role_periods(view, node, crash_times_ns.get(name))
-        rows.append(Row(label=name, bars=tuple(_role_bars(periods, end)), css_class="member"))
+        nodes_by_name.setdefault(original_name(name), []).append(node)
+    rows = []
+    for name, nodes in nodes_by_name.items():
+        periods = _role_periods(view, nodes, crash_times_ns.get(name))
+        replacements = [later.begin for earlier, later in pairwise(periods) if later.node != earlier.node]
+        small = "; ".join(f"a new member from {begin:.3f} s" for begin in replacements)
+        rows.append(Row(label=name, small=small, bars=tuple(_role_bars(periods, end)), css_class="member"))
     return rows
 
 
-def _role_periods(view: View, node: int, crash_time_ns: float | None) -> list[_RolePeriod]:
-    """Return the periods of the member at index ``node`` of the view.
+def _role_periods(view: View, nodes: Sequence[int], crash_time_ns: float | None) -> list[_RolePeriod]:
+    """Return the periods of the members at the indexes ``nodes`` of the view, which run one after another.
 
     Args:
-        crash_time_ns: When the member has crashed with a violation, or None. It is down from the first step
+        crash_time_ns: When a member has crashed with a violation, or None. It is down from the first step
             at or after that time.
     """
-    periods = [_RolePeriod(begin=0.0, role="down", term=0, step=0)]
+    periods: list[_RolePeriod] = []
+    node = None  # the last one that has started
     is_up = False
     role_number = 0
     term = 0
     for position, step in enumerate(view.steps):
+        if step.node in nodes and step.change.get("up"):
+            node = step.node
         if crash_time_ns is not None and crash_time_ns <= step.time_ns:
             crash_time_ns = None  # a later step may start the member again
             is_up = False
         elif node in step.downs:
             is_up = False
+        if node is None:
+            continue
         if step.node == node:
             is_up = bool(step.change.get("up", is_up))
             role_number = int(step.change.get("role", role_number))
             term = int(step.change.get("term", term))
         role = Role(role_number).name.lower().replace("_", "-") if is_up else "down"
-        if role != periods[-1].role or term != periods[-1].term:
-            periods.append(_RolePeriod(step.time_ns / _NS_PER_SECOND, role, term, position))
+        if not periods or (node, role, term) != (periods[-1].node, periods[-1].role, periods[-1].term):
+            periods.append(_RolePeriod(step.time_ns / _NS_PER_SECOND, node, role, term, position))
     return periods
 
 
 def _role_bars(periods: list[_RolePeriod], last_end: float) -> Iterator[Bar]:
     """Yield a bar for each period, up to the next one. Those of followers have no visible label."""
     ends = [*(period.begin for period in periods[1:]), last_end]
-    for period, end in zip(periods, ends, strict=True):
+    for period, end in zip(periods, ends, strict=False):  # a member that has never started has no period
         text = period.role if period.role == "down" else f"{period.role}, term {period.term}"
         yield Bar(
             begin=period.begin,

@@ -1,8 +1,10 @@
-"""Stream a trace of all members of a simulated cluster."""
+"""Record a trace of all members of a simulated cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
 
 from tercet.core import __version__
 from tercet.core.raft.state import RaftState
@@ -12,6 +14,21 @@ from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 from ..cluster import Cluster, SimMember
 from .timeline import printable
 
+_SUCCESSOR_MARK: Final = "~"
+
+
+def original_name(name: str) -> str:
+    """Return "n3" for "n3" and for "n3~2", which is how a trace names the second member called n3."""
+    return name.partition(_SUCCESSOR_MARK)[0]
+
+
+def _with_distinct_names(names: Mapping[int, str]) -> Iterator[tuple[int, str]]:
+    """Yield each ID with its name, and number those that an earlier member has had."""
+    uses: Counter[str] = Counter()
+    for node, name in names.items():
+        uses[name] += 1
+        yield node, name if uses[name] == 1 else f"{name}{_SUCCESSOR_MARK}{uses[name]}"
+
 
 class Recording:
     """Writes one trace for all members in virtual time.
@@ -20,7 +37,7 @@ class Recording:
     """
 
     def __init__(self, cluster: Cluster, sink: Callable[[bytes], None]) -> None:
-        """Subscribe to the steps. With standalone members, also write the header."""
+        """Subscribe to the steps. Nothing is written before ``flush``."""
         self._cluster = cluster
         self._sim = cluster.sim
         self._engine = cluster.sim.engine
@@ -32,20 +49,26 @@ class Recording:
         self._members: dict[int, SimMember] = {}  # the latest start of each member
         self._final: Conditions | None = None  # set by ``freeze_conditions``
         cluster.recorders.append(self._step)
-        self.flush()
 
     def flush(self) -> None:
         """Write the header and the records so far, unless that is done or no member is known.
 
-        The header names the members, and embedded ones are known only at the end of the run.
+        The header names the members. Those that join or are embedded are known only at the end of the run.
         """
         if self._names and self._sink is not self._output:
-            members = tuple(self._names.items())
+            members = tuple(_with_distinct_names(self._names | self._absent_members()))
             header = Header(
                 program=f"tercet {__version__}", world="simulated", seed=self._engine.seed, members=members
             )
             self._sink = self._output
             self._sink(self._encoder.begin(header) + b"".join(self._held))
+
+    def _absent_members(self) -> dict[int, str]:
+        """Return the names of those that have taken no step, but are in the configuration of another."""
+        configurations = [member.state.configuration for member in self._members.values()]
+        listed = {node for each in configurations for node in (*each.voters, *each.learners)}
+        absent = listed - self._names.keys()
+        return {node: name for node, name in self._cluster.known_names().items() if node in absent}
 
     def _step(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Record one step of a member, after any change in the state of the hosts and links."""

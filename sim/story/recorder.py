@@ -114,8 +114,14 @@ class ClusterRecorder:
             stack.enter_context(wrapped(SimProbe, "log", self._log))
             if not self._is_of_test:
                 stack.enter_context(self._decisions.observing(cluster))
+                stack.callback(self._name_absent_members, cluster)
             stack.enter_context(self._commands.observing())
             yield
+
+    def _name_absent_members(self, cluster: Cluster) -> None:
+        """Learn the names of the members that have taken no step, which others mention all the same."""
+        for member_id, name in cluster.known_names().items():
+            self._member_names.setdefault(member_id, name)
 
     def _hook_connections(self, cluster: Cluster) -> None:
         """Record each new connection from a client to a member. Pass all others to the previous hook."""
