@@ -41,7 +41,6 @@ from .campaign.journal import (
     latest_seeds,
     load_campaign,
     merged_ranges,
-    missing_seeds,
     open_journal,
 )
 from .campaign.plan import (
@@ -229,10 +228,12 @@ class _RunOptions(msgspec.Struct, frozen=True):
         directory = Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}")
         return unused_path(directory, lambda path: can_resume(path, settings, fail_fast=self.fail_fast))
 
-    def should_stop(self, outcome: RunResult, elapsed_seconds: float) -> bool:
-        """Return whether the campaign should stop after this result."""
+    def stopping_option(self, outcome: RunResult, elapsed_seconds: float) -> str:
+        """Return the option that stops the campaign after this result, or "" if it goes on."""
+        if self.fail_fast and outcome.verdict == "invalid":
+            return "--fail-fast"
         is_out_of_time = self.minutes is not None and elapsed_seconds > self.minutes * 60
-        return is_out_of_time or (self.fail_fast and outcome.verdict == "invalid")
+        return "--minutes" if is_out_of_time else ""
 
 
 def _file_digest(path: str | Path) -> str:
@@ -357,14 +358,17 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     bar = CampaignProgress(len(seeds), summary, journal)
     try:
         with bar:
-            _run_seeds(run_options, seeds, journal, summary, bar, failures)
+            stopped_by = _run_seeds(run_options, seeds, journal, summary, bar, failures)
+        if left_out := journal.unfinished():
+            journal.add_stop(stopped_by)
+            summary.left_out[stopped_by] = left_out
     except* KeyboardInterrupt:
         interrupted = True
     except* (NoWorkers, NeverStarted, NoEffect) as errors:
         fatal_error = errors.exceptions[0]
     elapsed_seconds = bar.elapsed
     if interrupted or fatal_error:  # --minutes and --fail-fast end a campaign as requested
-        summary.missing = missing_seeds([(seeds[0], seeds[-1])], [*journal.finished, *journal.provisional])
+        summary.missing = journal.unfinished()
     if fatal_error:
         # The campaign cannot continue, but the user still gets the results of the runs so far.
         if summary.runs and not run_options.as_json:
@@ -437,8 +441,12 @@ def _run_seeds(
     summary: Summary,
     bar: CampaignProgress,
     failures: list[RunResult],
-) -> None:
-    """Run and record the unfinished seeds. Count all results, and add those not valid to ``failures``."""
+) -> str:
+    """Run and record the unfinished seeds. Count all results, and add those not valid to ``failures``.
+
+    Returns:
+        The option that has stopped the campaign, or "".
+    """
     folder = journal.directory
 
     def count(outcome: RunResult) -> None:
@@ -453,7 +461,7 @@ def _run_seeds(
     plans = run_options.plans(seed for seed in seeds if seed not in journal.finished)
     try:
         if run_options.fail_fast and summary.invalid:
-            return
+            return "--fail-fast"
         with closing(_start_runs(run_options, plans, folder, bar)) as outcomes:
             for outcome in outcomes:
                 final = journal.add(outcome)
@@ -461,8 +469,9 @@ def _run_seeds(
                 bar.show()
                 _print_outcome(final, folder, bar, as_json=run_options.as_json)
                 # The searches for concrete failures do not count toward --minutes.
-                if run_options.should_stop(final, bar.elapsed - bar.search_seconds):
-                    break
+                if option := run_options.stopping_option(final, bar.elapsed - bar.search_seconds):
+                    return option
+        return ""
     finally:
         for outcome in journal.provisional.values():
             count(outcome)

@@ -12,7 +12,7 @@ from .plan import RunResult
 class Cause(msgspec.Struct, frozen=True):
     """A group of failed runs with the same cause."""
 
-    example: RunResult  # the simplest run: fewest faults, then fewest operations
+    example: RunResult  # the simplest run: fewest fired faults, then fewest operations
     seeds: tuple[int, ...]
 
 
@@ -32,4 +32,4 @@ def group_by_cause(outcomes: Iterable[RunResult]) -> list[Cause]:
 
 def _complexity(outcome: RunResult) -> tuple[int, int]:
     """Return a sort key that puts the simplest run first."""
-    return len(outcome.plan.faults), outcome.operations
+    return sum(outcome.faults_fired.values()), outcome.operations

@@ -1,6 +1,6 @@
 """The durable record of a campaign: two append-only files of JSON lines in its directory.
 
-starts.jsonl      the settings and the seeds of each ``tercet campaign run``
+starts.jsonl      the settings and the seeds of each ``tercet campaign run``; repeated if an option stops it
 campaign.jsonl    the results; a failure may have a provisional line before its final one
 
 Each line is synced before the campaign continues. A last line without a newline is a torn write, and does not
@@ -10,7 +10,7 @@ count. If a seed has several results, the worst one counts, so that no later run
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
@@ -35,9 +35,10 @@ Settings: TypeAlias = dict[str, str | float | bool | None]
 SeedRange: TypeAlias = tuple[int, int]
 
 
-class _Start(msgspec.Struct, frozen=True):
+class _Start(msgspec.Struct, frozen=True, omit_defaults=True):
     settings: Settings
     seeds: SeedRange
+    stopped_by: str = ""  # the option that has ended it, such as "--fail-fast"
 
 
 class StoredCampaign(msgspec.Struct, frozen=True):
@@ -47,10 +48,17 @@ class StoredCampaign(msgspec.Struct, frozen=True):
     requested: list[SeedRange]  # of each start, in order
     outcomes: list[RunResult]  # one per seed, in the order of the seeds
     directories: dict[int, Path]  # where the result of each seed is stored
+    stopped_by: dict[SeedRange, str]  # the option that has ended the last start of each range, or ""
 
-    def missing(self) -> list[SeedRange]:
-        """Return the requested seeds that have no result."""
-        return missing_seeds(self.requested, self.directories)
+    def missing(self, excuses: Container[str] = ()) -> list[SeedRange]:
+        """Return the requested seeds that have no result, unless one of the options ``excuses`` is why."""
+        ranges = [seeds for seeds in self.requested if self.stopped_by.get(seeds, "") not in excuses]
+        return missing_seeds(ranges, self.directories)
+
+    def left_out_by(self, option: str) -> list[SeedRange]:
+        """Return the seeds that have no result because this option has stopped the campaign."""
+        ranges = [seeds for seeds, stopped_by in self.stopped_by.items() if stopped_by == option]
+        return missing_seeds(ranges, self.directories)
 
 
 def missing_seeds(requested: Iterable[SeedRange], finished: Iterable[int]) -> list[SeedRange]:
@@ -85,6 +93,12 @@ def format_ranges(ranges: Iterable[SeedRange]) -> str:
     return ", ".join(str(first) if first == last else f"{first}..{last}" for first, last in ranges)
 
 
+def seeds_text(ranges: Sequence[SeedRange]) -> str:
+    """Return a text such as "seed 7" or "seeds 1..20, 25"."""
+    is_single = len(ranges) == 1 and ranges[0][0] == ranges[0][1]
+    return f"{'seed' if is_single else 'seeds'} {format_ranges(ranges)}"
+
+
 def load_campaign(*directories: Path) -> StoredCampaign:
     """Merge the records of at least one directory. Their campaigns may still be running.
 
@@ -108,7 +122,9 @@ def load_campaign(*directories: Path) -> StoredCampaign:
                 outcomes[outcome.seed] = outcome
                 origins[outcome.seed] = directory
     in_order = [outcomes[seed] for seed in sorted(outcomes)]
-    return StoredCampaign(starts[0].settings, [start.seeds for start in starts], in_order, origins)
+    stopped_by = {start.seeds: start.stopped_by for start in starts}
+    requested = [start.seeds for start in starts if not start.stopped_by]
+    return StoredCampaign(starts[0].settings, requested, in_order, origins, stopped_by)
 
 
 def _precedence(outcome: RunResult) -> tuple[int, bool]:
@@ -155,8 +171,9 @@ def _create_or_repair(path: Path) -> None:
 class Journal:
     """Appends results to the record in ``directory``. Use ``open_journal`` to get one."""
 
-    def __init__(self, directory: Path, earlier: Sequence[RunResult]) -> None:
+    def __init__(self, directory: Path, start: _Start, earlier: Sequence[RunResult]) -> None:
         self.directory = directory
+        self._start = start
         #: The final results of earlier starts.
         self.resumed = [outcome for outcome in earlier if not outcome.is_provisional]
         #: The failures that have no final result yet, by seed.
@@ -174,6 +191,14 @@ class Journal:
         self.provisional.pop(final.seed, None)
         self.finished.add(final.seed)
         return final
+
+    def add_stop(self, option: str) -> None:
+        """Record that an option, such as "--fail-fast", has ended this start before its last seed."""
+        _append(self.directory / _STARTS, msgspec.structs.replace(self._start, stopped_by=option))
+
+    def unfinished(self) -> list[SeedRange]:
+        """Return the seeds of this start that have neither a final nor a provisional result."""
+        return missing_seeds([self._start.seeds], [*self.finished, *self.provisional])
 
     def _write(self, outcome: RunResult, *, is_provisional: bool) -> RunResult:
         worst = max(outcome, self.provisional.get(outcome.seed, outcome), key=_precedence)
@@ -229,6 +254,7 @@ def open_journal(directory: Path, settings: Settings, seeds: range) -> Iterator[
         ValueError: The directory is in use or not writable, or its record is damaged or has other settings.
             Its results are unchanged.
     """
+    start = _Start(settings, (seeds[0], seeds[-1]))
     with ExitStack() as stack:
         try:
             directory.mkdir(parents=True, exist_ok=True)
@@ -241,9 +267,9 @@ def open_journal(directory: Path, settings: Settings, seeds: range) -> Iterator[
                 earlier = [outcome for outcome in stored.outcomes if outcome.seed in seeds]
             (directory / SUMMARY_PAGE).unlink(missing_ok=True)  # this start outdates it
             _create_or_repair(directory / _STARTS)
-            _append(directory / _STARTS, _Start(settings, (seeds[0], seeds[-1])))
+            _append(directory / _STARTS, start)
             _create_or_repair(directory / _RESULTS)
             portable.sync_name(str(directory / _RESULTS))
         except OSError as error:
             raise ValueError(f"cannot write to {directory}: {error}") from error
-        yield Journal(directory, earlier)
+        yield Journal(directory, start, earlier)

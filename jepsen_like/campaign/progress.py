@@ -20,7 +20,7 @@ from ..checkers.evidence import missing_campaign_evidence
 from .concrete import RUNS_MAX
 from .dedupe import group_by_cause
 from .explanations import explain_verdict
-from .journal import Journal, format_ranges
+from .journal import Journal, format_ranges, seeds_text
 from .known_issues import known_issue
 from .plan import RunResult
 from .runner import CampaignListener, Summary, can_shrink
@@ -201,12 +201,14 @@ def activity_lines(summary: Summary) -> list[str]:
 
 
 def problem_lines(summary: Summary) -> list[str]:
-    """Return the lines on why a campaign is not valid."""
+    """Return the lines on why a campaign is not valid or not complete."""
     lines = []
     if summary.failing:
         lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
     if summary.missing:
         lines.append(f"missing seeds: {format_ranges(summary.missing)}")
+    for option, seeds in summary.left_out.items():
+        lines.append(f"not counted, because {option} stopped the campaign: {seeds_text(seeds)}")
     if not summary.invalid and (reason := missing_campaign_evidence(summary.outcomes)):
         lines.append(f"the verdict is unknown: {reason}")
     return lines

@@ -81,11 +81,19 @@ class Summary(msgspec.Struct, kw_only=True):
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
     missing: list[SeedRange] = msgspec.field(default_factory=list)  # requested seeds without a result
+    #: The further seeds without a result, by the option that has stopped the campaign before them.
+    left_out: dict[str, list[SeedRange]] = msgspec.field(default_factory=dict)
 
     @classmethod
-    def of_campaign(cls, stored: StoredCampaign) -> Summary:
-        """Return the totals of a stored campaign."""
-        summary = cls(missing=stored.missing())
+    def of_campaign(cls, stored: StoredCampaign, excuses: Sequence[str] = ("--fail-fast",)) -> Summary:
+        """Return the totals of a stored campaign.
+
+        Args:
+            excuses: The seeds that these options have left out are not missing. By default those of
+                ``--minutes`` are, so that a slow job cannot let a merged campaign pass.
+        """
+        left_out = {option: seeds for option in excuses if (seeds := stored.left_out_by(option))}
+        summary = cls(missing=stored.missing(excuses), left_out=left_out)
         for outcome in stored.outcomes:
             summary.add(outcome)
         return summary
@@ -222,7 +230,12 @@ def _save_later_failures(
         else:
             run_folder = folder / "uncounted" / f"seed-{outcome.seed}"
             save_plan(run_folder, outcome.plan)
-            listener.on_message(f"a later seed has failed, and is not counted; its plan is in {run_folder}")
+            listener.on_message(uncounted_line(run_folder))
+
+
+def uncounted_line(run_folder: Path) -> str:
+    """Return the message about a seed that had failed when its campaign stopped at an earlier one."""
+    return f"a later seed has failed, and is not counted; its plan is in {run_folder}"
 
 
 def _run_queued(

@@ -10,11 +10,17 @@ from typing import Final
 
 from tercet.jepsen_like.campaign.dedupe import Cause, group_by_cause
 from tercet.jepsen_like.campaign.explanations import explain_verdict
-from tercet.jepsen_like.campaign.journal import Settings, format_ranges, load_campaign, merged_ranges
+from tercet.jepsen_like.campaign.journal import (
+    Settings,
+    StoredCampaign,
+    load_campaign,
+    merged_ranges,
+    seeds_text,
+)
 from tercet.jepsen_like.campaign.known_issues import known_issue
 from tercet.jepsen_like.campaign.plan import RunResult
 from tercet.jepsen_like.campaign.progress import activity_lines, problem_lines, total_lines
-from tercet.jepsen_like.campaign.runner import Summary
+from tercet.jepsen_like.campaign.runner import Summary, uncounted_line
 from tercet.jepsen_like.campaign.store import counted
 from tercet.jepsen_like.campaign.trust import trust_options
 from tercet.sim.recording.coverage_marks import COVERAGE_MARKS
@@ -35,12 +41,14 @@ def render_campaign_page(directory: Path) -> str:
         ValueError: The directory has no campaign, or a damaged one.
     """
     stored = load_campaign(directory)
-    summary = Summary.of_campaign(stored)
-    seeds = format_ranges(merged_ranges(stored.requested))
+    summary = Summary.of_campaign(stored, excuses=("--fail-fast", "--minutes"))  # as ``campaign run`` does
+    # The verdict says nothing about the seeds that an option has left out.
+    seeds = merged_ranges([*summary.missing, *((seed, seed) for seed in stored.directories)])
+    lines = [*total_lines(summary), *problem_lines(summary), *_uncounted_lines(stored, directory)]
     parts = {
-        "TITLE": f"Campaign of seeds {seeds}: {summary.verdict}",
+        "TITLE": f"Campaign of {seeds_text(seeds)}: {summary.verdict}",
         "LOOK": summary.verdict,
-        "SUMMARY": paragraphs([*total_lines(summary), *problem_lines(summary)]),
+        "SUMMARY": paragraphs(lines),
         "CAUSES": "".join(_cause(cause, directory) for cause in group_by_cause(stored.outcomes)),
         "REQUEST": _request_for_report(stored.outcomes, directory),
         "RUNS": _runs(stored.outcomes, directory),
@@ -49,6 +57,13 @@ def render_campaign_page(directory: Path) -> str:
         + folded_section("Settings", _settings(stored.settings)),
     }
     return fill_template("page/campaign.html", parts)
+
+
+def _uncounted_lines(stored: StoredCampaign, directory: Path) -> list[str]:
+    """Return a line for each seed that has failed too late to count, unless a later start has run it."""
+    counted_names = {f"seed-{seed}" for seed in stored.directories}
+    folders = [path for path in sorted(directory.glob("uncounted/seed-*")) if path.name not in counted_names]
+    return [uncounted_line(folder.relative_to(directory)) for folder in folders]
 
 
 def _has_report(outcome: RunResult, directory: Path) -> bool:
@@ -68,7 +83,9 @@ def _cause(cause: Cause, directory: Path) -> str:
     example = cause.example
     headline, guarantee = explain_verdict(example.verdict, example.violations)
     reason = str(example.violations[0]) if example.violations else example.reason
-    runs = f"{counted(len(cause.seeds), 'run')}. The simplest has {_seed_link(example, directory)}"
+    runs = f"1 run. It has {_seed_link(example, directory)}"
+    if len(cause.seeds) > 1:
+        runs = f"{len(cause.seeds)} runs. The one with the fewest faults has {_seed_link(example, directory)}"
     shrunk_page = f"seed-{example.seed}/shrunk/report.html"
     if (directory / shrunk_page).is_file():
         runs += f', and was <a href="{shrunk_page}">shrunk</a>'

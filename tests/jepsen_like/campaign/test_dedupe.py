@@ -21,7 +21,8 @@ def failed(seed: int, checker: str, name: str, faults: int = 1) -> RunResult:
     plan = Plan(seed=seed, schedule=tuple(Fault(at, "kill", 100, ("n1",)) for at in range(faults)))
     return RunResult(
         seed=seed, digest="", verdict="invalid" if checker else "valid", checker=checker, virtual_seconds=1,
-        cpu_seconds=1, check_seconds=0, faults_fired={}, operations=9, unknown_operations=0, plan=plan,
+        cpu_seconds=1, check_seconds=0, faults_fired={"kill": faults}, operations=9, unknown_operations=0,
+        plan=plan,
         violations=[Violation(checker, name, f"detail {seed}", f"n{seed}")] if checker else [],
     )  # fmt: skip
 

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.journal import load_campaign, open_journal
 from tercet.jepsen_like.campaign.plan import RunResult
+from tercet.jepsen_like.campaign.store import save_plan
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.reports.run.report import write_report
+from tercet.sim.faults.kind import Fault
 
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.run.small_campaign import MARKUP, write_campaign
@@ -86,6 +88,45 @@ def test_campaign_writes_its_page_and_a_new_start_deletes_it(tmp_path: Path) -> 
         assert not page.exists()
     invoke("report", tmp_path)
     assert "missing seeds: 2" in page.read_text()
+
+
+@needs_browser
+@pytest.mark.costly
+@pytest.mark.parametrize(("option", "check", "title"), [
+    ("--fail-fast", "assert False", "Campaign of seed 1: invalid"),
+    ("--minutes 0", "pass", "Campaign of seed 1: valid"),
+])  # fmt: skip
+def test_page_of_a_stopped_campaign_says_what_the_terminal_said(
+    tmp_path: Path, option: str, check: str, title: str
+) -> None:
+    workload = tmp_path / "workload.py"
+    workload.write_text(f"async def client(db, rng): await db.put('k', 'v')\nasync def check(db): {check}\n")
+    options = f"--seeds 1..9 --nodes 1 --seconds 0.2 --faults none --jobs 1 --shrink 0 {option}"
+    result = invoke("run", *options.split(), "--workload", workload, "--folder", tmp_path / "runs")
+    with Browser(tmp_path / "profile", 390, 844) as page:
+        page.open((tmp_path / "runs/campaign.html").as_uri())
+        assert page.evaluate("document.title") == title
+        heading = page.evaluate("[...document.querySelectorAll('header p')].map((line) => line.innerText)")
+        text = page.evaluate("document.body.innerText")
+    assert set(heading) <= set(result.output.replace(f"{tmp_path}/runs/", "").splitlines())
+    assert f"not counted, because {option.split()[0]} stopped the campaign: seeds 2..9" in heading
+    assert "missing" not in text and "fewest" not in text
+    # A job of a split campaign that has run out of time must not let the merged campaign pass.
+    assert invoke("report", tmp_path / "runs").exit_code == (result.exit_code or 2)
+
+
+def test_simplest_run_is_the_smallest_in_the_table(original: Path, tmp_path: Path) -> None:
+    failed = load_campaign(original).outcomes[1]
+    unfired = (Fault(0, "kill", 10, ("n1",)),) * 3
+    with open_journal(tmp_path, {}, range(1, 4)) as journal:
+        journal.add(replace(failed, seed=1, operations=900, faults_fired={"proxy": 40}))
+        journal.add(
+            with_plan(replace(failed, seed=2, operations=7, faults_fired={"kill": 1}), schedule=unfired)
+        )
+    save_plan(tmp_path / "uncounted/seed-3", failed.plan)
+    page = write_report(tmp_path).read_text()
+    assert "2 runs. The one with the fewest faults has seed&nbsp;2." in page
+    assert "its plan is in uncounted/seed-3" in page
 
 
 def with_plan(outcome: RunResult, **changes: object) -> RunResult:
