@@ -223,7 +223,7 @@ def test_deleted_key_shows_its_history_until_a_compaction(member: Member, page: 
         titles = "[...document.querySelectorAll('.past h4')].map(title => title.firstChild.data.slice(9))"
         expect(page, f"{titles}.join() === '{','.join(revisions)}'")
 
-    key = b"gone/<b>+&\xff"
+    key = b"gone/<b>+&\xff" + b"x" * 70_000  # too long for the URL of a request
     first = put(member, key, "one")
     second = put(member, key, "<i>two</i>")
     deletion = delete()

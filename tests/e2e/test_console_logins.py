@@ -125,6 +125,16 @@ def test_logout_leaves_nothing_for_the_back_button(member: Member, page: Browser
     expect_no_trace(page)
 
 
+def test_logout_clears_a_full_history_and_stays_on_the_page(member: Member, page: Browser) -> None:
+    open_payroll(page, member)
+    for number in range(60):  # Chromium keeps 50 entries
+        page.evaluate(f"location.hash = 'keys?key=payroll/{number}'")
+        page.press("a")  # it drops the entries without a user's input first
+    click(page, "root")
+    expect_no_trace(page)
+    expect(page, LOGIN)
+
+
 def test_entry_before_another_page_is_cleared_when_it_is_reached(member: Member, page: Browser) -> None:
     open_payroll(page, member)
     page.open(f"http://{member.endpoint}/version")
@@ -157,6 +167,8 @@ def test_new_password_hides_the_address_from_all_but_the_same_user(
 
 def test_link_that_is_opened_after_a_logout_leads_the_next_user_there(member: Member, page: Browser) -> None:
     open_payroll(page, member)
+    for _ in range(2):  # the second click adds no entry, so the logout must not go back for it
+        page.evaluate("document.querySelector('#tabs [href=\"#keys\"]').click()")
     click(page, "root")
     expect_no_trace(page)
     page.evaluate("location.hash = 'keys?key=app/size'")

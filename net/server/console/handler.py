@@ -8,6 +8,7 @@ which require a custom header that browsers block on cross-origin requests.
 from __future__ import annotations
 
 import re
+from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from importlib import resources
@@ -42,6 +43,8 @@ SCRIPTS_PATH: Final = "/ui/scripts/"
 CONSOLE_HEADER: Final = "x-tercet-console"
 TRANSFER_LEADER: Final = "console/hand-over"
 
+#: The endpoints that change the cluster.
+_CHANGES: Final = frozenset({"/ui/lead", "/ui/logout"})
 _PRIVATE_HEADERS: Final[Headers] = [
     ("Cache-Control", "no-store"),
     ("X-Content-Type-Options", "nosniff"),
@@ -123,7 +126,7 @@ class Console:
         check, serve = ENDPOINTS[request.method, request.path]
         caller = _Credentials(metadata_of(request), request.remote)
         record = None
-        if request.method != "GET" or request.path == "/ui/raft/trace":
+        if request.path in _CHANGES or request.path == "/ui/raft/trace":
             record = self._recorder.begin_http("Console", request.path, request.remote)
             record.metadata = caller.metadata
         # Given the record, the authenticator stores the user in it for the audit log.
@@ -132,7 +135,7 @@ class Console:
         try:
             await permission.require(check)
             response = await serve(self, world, request)
-            if request.method == "GET":  # a change has taken effect by now, and returns no data
+            if request.path not in _CHANGES:  # a change has taken effect by now, and returns no data
                 permission.recheck()  # a trace may contain keys that were written in the meantime
             status = None
         except RpcError as error:
@@ -167,12 +170,12 @@ class Console:
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(summary))
 
     async def _deletion(self, world: World, request: Request) -> Response:
-        """Return the ``Deletion`` of ``?key=HEXADECIMAL`` as of ``&revision=``."""
+        """Return the ``Deletion`` of a key as of ``?revision=``. The body is the key in base64."""
         try:
-            key = bytes.fromhex(request.query["key"][0])
+            key = b64decode(request.body, validate=True)
             revision = int(request.query["revision"][0])
         except (KeyError, ValueError):
-            return plain_error(400, "key must be hexadecimal, and revision must be a number")
+            return plain_error(400, "the key must be in base64, and revision must be a number")
         state = self._replica.machine
         denial = check_keys(state.auth, self._identify(request), key, b"", READ)
         if denial is not None:
@@ -261,7 +264,7 @@ ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("GET", "/ui/status"): (check_user, Console._status),
     ("GET", "/ui/leases"): (check_user, Console._leases),
     ("GET", "/ui/rows"): (check_user, Console._rows),
-    ("GET", "/ui/deletion"): (check_user, Console._deletion),
+    ("POST", "/ui/deletion"): (check_user, Console._deletion),  # a key may be too long for a URL
     ("POST", "/ui/logout"): (check_user, Console._log_out),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),

@@ -120,8 +120,8 @@ def test_lease_summary_contains_only_what_the_user_may_read() -> None:
         }
         status, _, _ = await get(sim, name, "/ui/leases?limit=1001", authorization)
         assert status == 400
-        for query in ("key=6&revision=1", "key=61&revision=x", "key=61"):
-            status, _, _ = await get(sim, name, f"/ui/deletion?{query}", authorization)
+        for query, key in (("revision=1", b"!"), ("revision=x", b"YQ=="), ("", b"YQ==")):
+            status, _, _ = await request(sim, name, "POST", f"/ui/deletion?{query}", key, authorization)
             assert status == 400, query
 
     in_cluster(test, enable_ui=True, bcrypt_cost=4)

@@ -2,7 +2,7 @@
 // member reports whether a quorum has confirmed that this copy is current, and which keys the user may read.
 
 import { call, requestJson } from "./api.js";
-import { bytesOf, endOfPrefix, hexOfByte, isBefore, UNBOUNDED } from "./bytes.js";
+import { bytesOf, endOfPrefix, isBefore, UNBOUNDED } from "./bytes.js";
 
 const NO_QUORUM = "The member that serves this page cannot reach a quorum, so it may lack recent changes.";
 /** A read that takes longer is repeated only after `REST_FACTOR` times its duration. */
@@ -90,8 +90,8 @@ export class Store {
    * As in a watch event, it is a `KeyValue` with only `key` and `mod_revision`.
    */
   async getDeletion(key, revision = this.revision) {
-    const query = `key=${Array.from(key, hexOfByte).join("")}&revision=${revision}`;
-    const deletion = await requestJson(`/ui/deletion?${query}`, { signal: this.signal });
+    const options = { body: btoa(key), signal: this.signal };
+    const deletion = await requestJson(`/ui/deletion?revision=${revision}`, options);
     return deletion.revision && { key: btoa(key), mod_revision: deletion.revision };
   }
 

@@ -7,10 +7,10 @@
 import { currentRoute, linkTo } from "./route.js";
 
 let loginId = sessionStorage.getItem("loginId") ?? newLoginId();
-/** The position of the page's first entry. It is too high if the browser has dropped older entries. */
-const firstPosition = history.state?.firstPosition ?? history.length - 1;
+/** The number of entries from the page's first one to the current one, even if the browser has dropped some. */
+let depth = 0;
 /** The fragment that the page has shown last. */
-let fragment = "";
+let fragment = location.hash;
 /** Whether the page is on its way back to its first entry. */
 let isRewinding = false;
 
@@ -26,32 +26,39 @@ function bareFragment() {
 
 /** Give the current entry to the current login, with this fragment. No view is notified. */
 export function replaceFragment(newFragment) {
-  fragment = newFragment;
-  history.replaceState({ loginId, firstPosition }, "", fragment || location.pathname + location.search);
+  history.replaceState({ loginId, depth }, "", newFragment || location.pathname + location.search);
+  fragment = location.hash;
+}
+
+function addEntry() {
+  depth++;
+  history.pushState({ loginId, depth }, "");
 }
 
 function onArrival() {
-  // A new entry has no state. It may be a link that leads to the login form.
-  if (!history.state || history.state.loginId === loginId) {
+  const { state } = history;
+  if (!state) {
+    // The entry is new, unless a link to the current URL has replaced it. It may lead to the login form.
+    if (location.hash !== fragment) depth++;
     replaceFragment(location.hash);
   } else if (isRewinding) {
     isRewinding = false;
+    depth = 0;
     replaceFragment(fragment);
-    history.pushState(history.state, "");
+    addEntry();
   } else {
-    replaceFragment(bareFragment());
+    depth = state.depth;
+    replaceFragment(state.loginId === loginId ? location.hash : bareFragment());
   }
 }
 
 /** Remove the entries of the current login. Of the current URL, only the name of the view remains. */
 export function forgetVisits() {
-  // With the old ID, this entry counts as outdated if it is also the first one.
-  replaceFragment(bareFragment());
   loginId = newLoginId();
-  history.pushState({ loginId, firstPosition }, "");
-  const steps = history.length - 1 - firstPosition;
-  isRewinding = steps > 0;
-  if (isRewinding) history.go(-steps);
+  replaceFragment(bareFragment());
+  addEntry(); // now the current entry is the last one
+  isRewinding = true;
+  history.go(-Math.min(depth, history.length - 1));
 }
 
 onArrival();

@@ -545,8 +545,8 @@ CONSOLE = [
     Row("GET /ui/cluster", b"", USERS, b"n1"),
     Row("GET /ui/status", b"", USERS, b'"readable":[["ay8=","azA="]', only_to=READS_WHOLE - ROOT),  # k/ to k0
     Row("GET /ui/status", b"", USERS, b'"writable":[["ay8=","azA="]', only_to=WRITES_WHOLE - ROOT),
-    Row(f"GET /ui/deletion?key={b'k/a'.hex()}&revision=2", b"", READS_PART, b"revision"),
-    Row(f"GET /ui/deletion?key={b'k/b'.hex()}&revision=2", b"", READS_WHOLE, b"revision"),
+    Row("POST /ui/deletion?revision=2", b"ay9h", READS_PART, b"revision"),  # k/a
+    Row("POST /ui/deletion?revision=2", b"ay9i", READS_WHOLE, b"revision"),  # k/b
     Row("GET /ui/leases?limit=9", b"", USERS, b'"id":"%d"' % EMPTY_LEASE, only_to=ROOT),
     Row("GET /ui/leases?limit=9", b"", USERS, b'"ay9h","is_revocable":true', only_to=EDITS_WHOLE),
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
