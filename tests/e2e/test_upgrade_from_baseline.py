@@ -324,6 +324,14 @@ async def finish_job_through(old: Member, new: Member, key: int) -> None:
         assert (await db.call(Queue.read))[key] == "tea"
 
 
+def test_worker_with_a_process_id_joins_an_old_leader(baseline: Path, tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, baseline, ("-m", "tercet", "--machine", f"{jobs.__file__}:Queue")) as cluster:
+        old = cluster.members[0]
+        with connect(old) as db:
+            db.call(Queue.add, [1], "tea")
+        trio.run(finish_job_through, old, old, 1)
+
+
 def test_jobs_run_next_to_an_old_member_and_outlast_a_rollback(baseline: Path, tmp_path: Path) -> None:
     old_class = tmp_path / "old_queue.py"
     old_class.write_text(QUEUE_WITHOUT_JOBS)

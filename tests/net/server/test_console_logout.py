@@ -10,36 +10,26 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import leader_of
-from tests.support.net.server.console_requests import request
+from tests.support.net.server.console_requests import call, enable_auth, log_in, request
 from tests.support.simulated_cluster import in_cluster
 
 
-async def call(sim: SimWorld, name: str, method: str, /, **fields: Any) -> Any:
-    status, _, body = await request(sim, name, "POST", f"/v3/{method}", json.dumps(fields).encode())
-    assert status == 200, body
-    return json.loads(body)
-
-
 async def log_in_twice(sim: SimWorld, name: str) -> list[str]:
-    """Enable auth, and return two tokens of root."""
+    """Enable auth, and return the headers with two tokens of root."""
     await sim.sleep(2)  # the cluster then has its apply version
-    await call(sim, name, "auth/user/add", name="root", password="secret")
-    await call(sim, name, "auth/user/grant", user="root", role="root")
-    await call(sim, name, "auth/enable")
-    logins = [await call(sim, name, "auth/authenticate", name="root", password="secret") for _ in range(2)]
-    return [login["token"] for login in logins]
+    await enable_auth(sim, name)
+    return [await log_in(sim, name, "root") for _ in range(2)]
 
 
 async def log_out(sim: SimWorld, name: str, token: str) -> Any:
-    _, _, body = await request(sim, name, "POST", "/ui/logout", b"", f"Authorization: {token}")
+    _, _, body = await request(sim, name, "POST", "/ui/logout", b"", token)
     return json.loads(body)
 
 
 async def read_statuses(sim: SimWorld, name: str, tokens: list[str]) -> list[int]:
     """Return the HTTP status of a read of the member's own copy, for each token."""
     message = b'{"key": "aw==", "serializable": true}'
-    headers = [f"Authorization: {token}" for token in tokens]
-    return [(await request(sim, name, "POST", "/v3/kv/range", message, header))[0] for header in headers]
+    return [(await request(sim, name, "POST", "/v3/kv/range", message, token))[0] for token in tokens]
 
 
 def test_logout_waits_for_a_slow_member_and_keeps_the_auth_revision() -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 from tercet.core.trace import Trace, read_trace
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -23,6 +26,27 @@ async def request(
         return await client.response()
     finally:
         connection.close()
+
+
+async def call(sim: SimWorld, name: str, method: str, /, **fields: Any) -> Any:
+    """Call a method of the gateway without a token. It must succeed."""
+    status, _, body = await request(sim, name, "POST", f"/v3/{method}", json.dumps(fields).encode())
+    assert status == 200, body
+    return json.loads(body)
+
+
+async def enable_auth(sim: SimWorld, name: str, /, **roles: str) -> None:
+    """Add root and these users, each with one role, and enable auth."""
+    for user, role in {"root": "root", **roles}.items():
+        await call(sim, name, "auth/user/add", name=user, password="secret")
+        await call(sim, name, "auth/user/grant", user=user, role=role)
+    await call(sim, name, "auth/enable")
+
+
+async def log_in(sim: SimWorld, name: str, user: str) -> str:
+    """Return the header with a new token for a user of ``enable_auth``."""
+    login = await call(sim, name, "auth/authenticate", name=user, password="secret")
+    return f"Authorization: {login['token']}"
 
 
 def live_trace_after_reads(count: int) -> Trace:
