@@ -5,10 +5,9 @@ The scripts ``page/sequence*.js`` draw it. They share the controls, the arrows a
 
 from __future__ import annotations
 
-import msgspec
-
 from ..player.modules import import_map, shared_style
 from .sequence import RunSequence
+from .sequence_limits import DATA_BYTES_MAX, encode_diagram
 from .template import fill_template
 
 
@@ -20,7 +19,12 @@ def sequence_head() -> str:
 
 
 def sequence_section(sequence: RunSequence) -> str:
-    """Return the HTML of the diagram, with all steps of the run as data."""
-    # Escape "<", so that a message can neither close the script element nor open a comment in it.
-    data = msgspec.json.encode(sequence.diagram).decode().replace("<", "\\u003c")
-    return "\n" + fill_template("page/sequence.html", {"DATA": data})
+    """Return the HTML of the diagram, with its steps as data. ``sequence`` is from ``fit_sequence``."""
+    note = ""
+    if sequence.complete_from is not None:
+        note = (
+            f"<p>This run exceeds the diagram's limit of {DATA_BYTES_MAX // 10**6} MB. Before"
+            f" {sequence.complete_from:.3f} s, you can see and search only the steps of the story.</p>"
+        )
+    parts = {"NOTE": note, "DATA": encode_diagram(sequence.diagram).decode()}
+    return "\n" + fill_template("page/sequence.html", parts)

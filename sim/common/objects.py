@@ -9,6 +9,8 @@ from enum import StrEnum
 from functools import cache
 from typing import Final, NamedTuple
 
+from .characters import quoted_unless_plain
+
 _NO_END: Final = "\0"  # as in etcd: a range with this end has all keys from its start on
 
 
@@ -110,10 +112,6 @@ def key_text(key: bytes | str) -> str:
 def is_user_data(group: str) -> bool:
     """Return whether a group of rows holds the fields or a table of a state machine, and no bookkeeping."""
     return not group.startswith("*") and "/" not in group
-
-
-def _quoted_unless_printable(text: str) -> str:
-    return text if text.isprintable() else ascii(text)
 
 
 class ObjectId(NamedTuple):
@@ -284,10 +282,10 @@ class ObjectId(NamedTuple):
 
     def __str__(self) -> str:
         """Return text such as "lease 42", "keys a..b" or "election on n2"."""
-        name = _quoted_unless_printable(self.name)
+        name = quoted_unless_plain(self.name)
         if self.end:
             is_prefix = bool(self.name) and self.end == ObjectId.prefix(self.name).end
-            end = "" if self.end == _NO_END else _quoted_unless_printable(self.end)
+            end = "" if self.end == _NO_END else quoted_unless_plain(self.end)
             name = f"{name}*" if is_prefix else f"{name}..{end}"
         match self.kind:
             case ObjectKind.COMPONENT:

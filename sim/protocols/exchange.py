@@ -8,6 +8,8 @@ from typing import Final
 
 import msgspec
 
+from ..common.characters import is_text, printable
+
 
 class Protocol(StrEnum):
     """The protocols that a report shows. Each value is the first word of a request's line."""
@@ -97,7 +99,7 @@ def describe_bytes(data: bytes, limit: int) -> str:
         text = " ".join(data.decode().split())
     except UnicodeDecodeError:
         return f"<{len(data):,} bytes>"
-    return abbreviate(text, limit) if text.isprintable() else f"<{len(data):,} bytes>"
+    return printable(abbreviate(text, limit)) if is_text(text) else f"<{len(data):,} bytes>"
 
 
 def shorten_uuids(text: str) -> str:

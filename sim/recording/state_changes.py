@@ -12,10 +12,11 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final
 
+from ..common.characters import printable, readable
 from ..protocols.exchange import abbreviate
 from ..world.host import Process
 from .causes import Receipt, message_of
-from .timeline import StateChange, StateEvent, printable
+from .timeline import StateChange, StateEvent
 from .traffic import Moment
 
 _CHANGES_MAX: Final = 50  # of one step
@@ -111,8 +112,9 @@ def _differences(path: str, old: Any, new: Any) -> Iterator[StateChange]:
             new_part = vars(new).get(name, _ABSENT)
             yield from _differences(f"{path}.{name}", old_part, new_part)
     elif isinstance(old, dict) and isinstance(new, dict):
-        for key in old | new:
-            yield from _differences(f"{path}[{key!r}]", old.get(key, _ABSENT), new.get(key, _ABSENT))
+        for key in _changed_names(old, new):
+            key_path = f"{path}[{readable(repr(key))}]"
+            yield from _differences(key_path, old.get(key, _ABSENT), new.get(key, _ABSENT))
     elif isinstance(old, list) and isinstance(new, list) and max(len(old), len(new)) > _SHORT_LIST_ITEMS:
         yield from _differences(path, dict(enumerate(old)), dict(enumerate(new)))
     else:
@@ -128,4 +130,4 @@ def _text(value: object, limit: int) -> str | None:
         text = str(value.name)
     else:
         text = repr(round(value, 6) if type(value) is float else value)
-    return abbreviate(printable(text), limit)
+    return abbreviate(readable(text), limit)

@@ -12,7 +12,7 @@ from tercet.core.raft.types import Effects
 from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 
 from ..cluster import Cluster, SimMember
-from .timeline import printable
+from ..common.characters import printable
 
 _SUCCESSOR_MARK: Final = "~"
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
+from ..common.characters import is_text, quoted_unless_plain, readable
 from ..common.objects import ObjectId
 from ..protocols.exchange import abbreviate
 
@@ -43,19 +44,27 @@ def describe_key(key: bytes, range_end: bytes = b"") -> str:
 
 def describe_value(value: bytes | str, limit: int = _VALUE_CHARS) -> str:
     """Return a quoted value. A long one is shown by its ends and its size."""
-    text = value if isinstance(value, str) else value.decode("latin-1")
+    text = value if isinstance(value, str) else value.decode(errors="surrogateescape")
+    quote = _literal
+    if isinstance(value, bytes) and not is_text("".join(text.split())):
+        text = value.decode("latin-1")
+        quote = ascii
     if len(text) <= limit:
-        return ascii(text)
+        return quote(text)
     end_chars = limit // 3
-    return f"{text[:end_chars]!a}...{text[-end_chars:]!a} ({len(value):,} bytes)"
+    return f"{quote(text[:end_chars])}...{quote(text[-end_chars:])} ({len(value):,} bytes)"
+
+
+def _literal(value: object, /) -> str:
+    return readable(repr(value))
 
 
 def describe_json(text: str | bytes) -> str:
     """Return JSON as a short Python literal. Invalid JSON is quoted."""
     try:
-        return abbreviate(repr(json.loads(text)), _JSON_CHARS)
+        return abbreviate(_literal(json.loads(text)), _JSON_CHARS)
     except (ValueError, RecursionError):
-        return abbreviate(ascii(text), _JSON_CHARS)
+        return abbreviate(_literal(text), _JSON_CHARS)
 
 
 def describe_arguments(text: str) -> str:
@@ -65,9 +74,9 @@ def describe_arguments(text: str) -> str:
     except (ValueError, RecursionError):
         arguments = None
     if isinstance(arguments, dict):
-        items = [f"{name}={abbreviate(repr(value), _JSON_CHARS)}" for name, value in arguments.items()]
+        items = [f"{name}={abbreviate(_literal(value), _JSON_CHARS)}" for name, value in arguments.items()]
     elif isinstance(arguments, list):
-        items = [abbreviate(repr(value), _JSON_CHARS) for value in arguments]
+        items = [abbreviate(_literal(value), _JSON_CHARS) for value in arguments]
     else:
         items = [describe_json(text)]
     return ", ".join(items)
@@ -174,7 +183,7 @@ class MessageReader:
         if isinstance(value, str):
             if field.name == "token":  # keep it whole, so that ``Labels`` can replace it
                 return value
-            return abbreviate(value if value.isprintable() else ascii(value), _TEXT_CHARS)
+            return abbreviate(quoted_unless_plain(value), _TEXT_CHARS)
         return self._member_names.get(value) or str(value)
 
     def _describe_key_value(self, item: Any) -> str:
@@ -193,7 +202,7 @@ class MessageReader:
     def _describe_call_request(self, request: Any) -> str:
         """Return the call as the line of its command shows it, followed by the other fields."""
         call = f"{request.machine}.{request.method}({describe_arguments(request.arguments)})"
-        text = abbreviate(call if call.isprintable() else ascii(call), _TEXT_CHARS)
+        text = abbreviate(quoted_unless_plain(call), _TEXT_CHARS)
         return ", ".join([text, *self._describe_fields(request, omitted=_CALL_FIELDS)])
 
     def _describe_txn_request(self, request: Any) -> str:

@@ -25,6 +25,7 @@ from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.statemachine.declare import Method
 
+from ..common.characters import readable
 from ..common.objects import ObjectId, key_text
 from ..recording.timeline import CallEvent, LockState, LockUse, SourceLine, current_timeline
 from ..story.wrapping import wrapped
@@ -35,7 +36,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 #: Memory addresses in reprs, which are nondeterministic and uninformative.
 ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
-_VALUE_CHARACTERS_MAX: Final = 120
+VALUE_CHARACTERS_MAX: Final = 120
 _SCOPES: Final = ("lock", "semaphore")
 _READS: Final = ("get", "entry", "range", "members", "status", "health", "served")
 #: The latest call that the current task, or the one that has started it, has begun. It may have ended.
@@ -46,10 +47,11 @@ _BRIDGED_LINE: ContextVar[SourceLine | None] = ContextVar("bridged line", defaul
 _BRIDGED_TASK: ContextVar[tuple[ObjectId, ...]] = ContextVar("bridged task", default=())
 
 
-def format_value(value: object) -> str:
-    """Return a value's repr, abbreviated and without memory addresses."""
+def format_value(value: object, limit: int = VALUE_CHARACTERS_MAX) -> str:
+    """Return the first ``limit`` characters of a value's repr, without memory addresses."""
     text = value.__name__ if isfunction(value) or isclass(value) else _text_of(value, repr)
-    return text if len(text) <= _VALUE_CHARACTERS_MAX else f"{text[:_VALUE_CHARACTERS_MAX]}..."
+    start = readable(text[:limit])
+    return start if len(text) <= limit else f"{start}..."
 
 
 def describe_error(error: BaseException) -> str:
@@ -73,11 +75,13 @@ def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object])
     return f"{name}({', '.join(format_arguments(args, kwargs))})"
 
 
-def format_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> list[str]:
-    """Format each argument of a call as source code."""
-    texts = [format_value(value) for value in args]
+def format_arguments(
+    args: Sequence[object], kwargs: Mapping[str, object], limit: int = VALUE_CHARACTERS_MAX
+) -> list[str]:
+    """Format each argument of a call as source code. ``limit`` is as for ``format_value``."""
+    texts = [format_value(value, limit) for value in args]
     for key, value in kwargs.items():
-        text = f"<token {value.revision}>" if isinstance(value, LockHandle) else format_value(value)
+        text = f"<token {value.revision}>" if isinstance(value, LockHandle) else format_value(value, limit)
         texts.append(f"{key}={text}")
     return texts
 

@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from traceback import walk_tb
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import trio
@@ -30,8 +31,10 @@ from tercet.net.client.remote.target import Stream, Target
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import REMOTE_TASKS, RemoteTaskEvent, TaskAttempt
 
+from ..common.characters import readable
 from ..common.objects import ObjectId
 from ..recording.timeline import (
+    WHOLE_CHARS,
     CallEvent,
     RemoteCallEvent,
     SourceLine,
@@ -41,7 +44,14 @@ from ..recording.timeline import (
 )
 from ..story.wrapping import running_host, wrapped, wrapped_async
 from ..world.host import CURRENT_PROCESS
-from .client_calls import calling_line, calling_task, describe_error, format_arguments, format_value
+from .client_calls import (
+    VALUE_CHARACTERS_MAX,
+    calling_line,
+    calling_task,
+    describe_error,
+    format_arguments,
+    format_value,
+)
 from .failing_tasks import FailingTasks
 from .nemesis import IS_IN_REMOTE_TASK, Sender, TestbedNemesis
 from .own_code import is_own
@@ -61,6 +71,13 @@ class RemoteTask:
     method: str
     start: int
     end: int | None = None  # None unless it has returned or raised an exception
+
+
+class _Texts(NamedTuple):
+    """A text with abbreviated values. ``whole`` is "" if it would be the same, or if no report needs it."""
+
+    short: str
+    whole: str
 
 
 @dataclass(eq=False)
@@ -129,9 +146,16 @@ class RemoteCalls:
 
     # -- the caller -------------------------------------------------------------------------------
 
-    def _begin(self, text: str, method: RemoteMethod[..., Any, Any], key: str) -> _OpenCall:
+    def _texts(self, describe: Callable[[int], str]) -> _Texts:
+        """``describe`` receives the number of characters for each value."""
+        short = describe(VALUE_CHARACTERS_MAX)
+        whole = describe(WHOLE_CHARS) if self._timeline.keeps_whole_calls else short
+        return _Texts(short, "" if whole == short else whole)
+
+    def _begin(self, texts: _Texts, method: RemoteMethod[..., Any, Any], key: str) -> _OpenCall:
         process = CURRENT_PROCESS.get()
-        event, finish = self._timeline.begin_call(process.host.name, text)
+        event, finish = self._timeline.begin_call(process.host.name, texts.short)
+        event.whole_call = texts.whole
         instance = ObjectId.task(method.service, key)
         event.objects = tuple(dict.fromkeys((instance, *calling_task())))
         event.line = calling_line()
@@ -165,25 +189,29 @@ class RemoteCalls:
     async def _call(self, original: Callable[..., Any], target: Target, /, *args: Any, **kwargs: Any) -> Any:
         if current_timeline() is None or not args or not isinstance(args[0], RemoteMethod):
             return await original(target, *args, **kwargs)
-        call = self._begin(_format_call(target.key, "call", args, kwargs), args[0], target.key)
+        texts = self._texts(partial(_format_call, target.key, "call", args, kwargs))
+        call = self._begin(texts, args[0], target.key)
         with self._sending(call):
             result = await original(target, *args, **kwargs)
         call.event.has_returned = True
-        self._end(call, f"-> {format_value(result)}")
+        outcome = self._texts(lambda limit: f"-> {format_value(result, limit)}")
+        call.event.whole_outcome = outcome.whole
+        self._end(call, outcome.short)
         return result
 
     def _create_stream(
         self, original: Callable[..., Any], target: Target, /, *args: Any, **kwargs: Any
     ) -> Any:
         stream = original(target, *args, **kwargs)
-        stream._tercet_text = _format_call(target.key, "stream", args, kwargs)  # it keeps no arguments
+        # A stream does not keep its arguments.
+        stream._tercet_texts = self._texts(partial(_format_call, target.key, "stream", args, kwargs))
         return stream
 
     async def _enter_stream(self, original: Callable[..., Any], stream: Stream[Any]) -> Any:
-        text = vars(stream).pop("_tercet_text", None)
-        if current_timeline() is None or text is None:
+        texts = vars(stream).pop("_tercet_texts", None)
+        if current_timeline() is None or texts is None:
             return await original(stream)
-        call = self._begin(text, stream.method, stream.key)
+        call = self._begin(texts, stream.method, stream.key)
         with self._sending(call):
             entered = await original(stream)
         self._streams[stream] = call
@@ -265,7 +293,8 @@ class RemoteCalls:
             self.tasks.append(task)
         self._failures.add(TaskAttempt(_name_of(event), call.event.remote_number))
         arguments = ", ".join(format_arguments((), event.arguments))
-        self._note(call, "start", f"starts {event.method}({arguments}) at {event.key!r} for {caller}")
+        key = readable(repr(event.key))
+        self._note(call, "start", f"starts {event.method}({arguments}) at {key} for {caller}")
         # The calls of a method from one line are equal, whatever their keys.
         line = call.event.line
         place = "" if line is None else f" in {line}"
@@ -279,7 +308,7 @@ class RemoteCalls:
         is_cancelled = event.outcome == "cancelled"
         error = None if event.error is None or _is_result(event.error) else event.error
         self._failures.add(TaskAttempt(_name_of(event), call.event.remote_number, True, is_cancelled, error))
-        name = f"{event.method} at {event.key!r} for {call.event.host}"
+        name = f"{event.method} at {readable(repr(event.key))} for {call.event.host}"
         if is_cancelled:
             self._note(call, "end", f"{name} is cancelled{_bracketed_line(sys.exception())}")
             return
@@ -302,8 +331,10 @@ class RemoteCalls:
             )
 
 
-def _format_call(key: str, verb: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
-    return f"at({key!r}).{verb}({', '.join(format_arguments(args, kwargs))})"
+def _format_call(
+    key: str, verb: str, args: Sequence[object], kwargs: Mapping[str, object], limit: int
+) -> str:
+    return f"at({readable(repr(key))}).{verb}({', '.join(format_arguments(args, kwargs, limit))})"
 
 
 def _name_of(event: RemoteTaskEvent) -> str:

@@ -3,8 +3,10 @@
 import { byId } from "../../player/static/dom.js";
 import { clamp } from "../../player/static/geometry.js";
 import { connectTransport, isForeignKey, transportAction } from "../../player/static/transport.js";
+import { readAddress, writeAddress } from "./sequence_address.js";
 import { Diagram } from "./sequence_diagram.js";
-import { countBelow, NONE, Run } from "./sequence_run.js";
+import { Filters } from "./sequence_filters.js";
+import { countBelow, includes, NONE, Run } from "./sequence_run.js";
 import { drawLegend } from "./sequence_shapes.js";
 import { drawStates, drawStep } from "./sequence_states.js";
 
@@ -15,49 +17,80 @@ const KEY_ALIASES = { ArrowDown: "ArrowRight", ArrowUp: "ArrowLeft" };
 
 /** It implements `Steppable`. */
 class Stepper {
-  /** The steps that the filter selects, in ascending order. */
+  /** The steps that the filters select, in ascending order. */
   shown = [];
   /** The index of the current one among them. */
   cursor = 0;
+  /** The current step. It stays while the filters select none. */
+  step = 0;
   /** The ID of the timer for the next step, or 0 without playback. */
   timer = 0;
 
   /** @param {Run} run */
   constructor(run) {
     this.run = run;
+    this.filters = new Filters(run, () => this.applyFilters());
     this.diagram = new Diagram(run, (row) => this.jumpTo(row));
   }
 
   get isAtEnd() {
-    return this.cursor === this.shown.length - 1;
+    return this.cursor >= this.shown.length - 1;
   }
 
-  /** Show the steps that the filter selects, and go to the first one at or after `step`. */
-  applyFilter(step = this.shown[this.cursor]) {
-    this.shown = byId("filter").value === "all" ? [...this.run.steps.keys()] : this.run.story;
-    byId("scrub").max = this.shown.length - 1;
+  /** @returns {View} */
+  get view() {
+    return { step: this.step, ...this.filters.values };
+  }
+
+  /** Show the steps that the filters select, with the first one at or after `step` as the current one. */
+  select(step) {
+    this.pause();
+    this.step = clamp(step, 0, this.run.steps.length - 1);
+    this.shown = this.filters.steps();
+    byId("scrub").max = Math.max(0, this.shown.length - 1);
+    byId("no-match").hidden = this.shown.length > 0;
     this.diagram.show(this.shown);
-    this.jumpTo(countBelow(this.shown, step));
+    this.draw(countBelow(this.shown, this.step));
   }
 
-  /** Go to a step, and scroll to the diagram. Show every step if the story omits this one. */
+  applyFilters() {
+    this.select(this.step);
+    writeAddress(this.view);
+  }
+
+  /**
+   * Show a view. A link in a story names only a step, which the story of the run may omit.
+   * @param {View} view
+   */
+  restore({ step, show, host = "", text = "" }) {
+    this.filters.values = { show: show ?? (includes(this.run.story, step) ? "story" : "all"), host, text };
+    this.select(step);
+  }
+
+  /** Go to a step, and scroll to the diagram. Change the filters only if they hide that step. */
   reveal(step) {
-    if (!this.run.story.includes(step)) {
-      byId("filter").value = "all";
+    if (!includes(this.shown, step)) {
+      this.restore({ step });
     }
-    this.applyFilter(step);
+    this.jumpTo(countBelow(this.shown, step));
     focusStepper();
   }
 
-  goTo(cursor) {
-    this.cursor = clamp(cursor, 0, this.shown.length - 1);
-    const step = this.shown[this.cursor];
-    const since = this.shown[this.cursor - 1] ?? NONE;
-    drawStep(this.run, step, since);
-    drawStates(this.run, step, since);
+  draw(cursor) {
+    const count = this.shown.length;
+    this.cursor = clamp(cursor, 0, Math.max(0, count - 1));
+    this.step = this.shown[this.cursor] ?? this.step;
+    const since = count ? (this.shown[this.cursor - 1] ?? NONE) : this.step - 1;
+    drawStep(this.run, this.step, since);
+    drawStates(this.run, this.step, since);
     byId("scrub").value = this.cursor;
-    byId("position").textContent = `${this.cursor + 1} / ${this.shown.length}`;
+    byId("position").textContent = `${Math.min(this.cursor + 1, count)} / ${count}`;
     this.diagram.moveCursor(this.cursor);
+  }
+
+  goTo(cursor) {
+    this.draw(cursor);
+    writeAddress(this.view);
   }
 
   jumpTo(cursor) {
@@ -95,13 +128,23 @@ class Stepper {
 
   resize() {
     this.diagram.measure();
-    this.diagram.moveCursor(this.cursor);
+    this.draw(this.cursor);
   }
 }
 
 function focusStepper() {
   byId("stepper").focus({ preventScroll: true });
   byId("stepper").scrollIntoView({ block: "nearest" });
+}
+
+/** In the search field, Enter and the vertical arrows step through the matches. The other keys edit. */
+function onSearchKey(event) {
+  const distance = { ArrowUp: -1, ArrowDown: 1, Enter: event.shiftKey ? -1 : 1 }[event.key];
+  event.stopPropagation();
+  if (distance && !event.isComposing) {
+    event.preventDefault();
+    stepper.jumpTo(stepper.cursor + distance);
+  }
 }
 
 /** Left and Right step from anywhere. The other keys scroll the page, unless the focus is in the stepper. */
@@ -132,11 +175,12 @@ function onClick(event) {
   }
 }
 
-/** Go to the step that the URL names, as it does when a line of a story is opened in a new tab. */
-function followAddress() {
-  const match = /^#step-(\d+)$/.exec(location.hash);
-  if (match) {
-    stepper.reveal(Number(match[1]));
+/** Show the view that the address names. Back from an object's story, it is the same, so nothing scrolls. */
+function onAddressChange() {
+  const view = readAddress();
+  if (view && Object.entries(view).some(([name, value]) => stepper.view[name] !== value)) {
+    stepper.restore(view);
+    focusStepper();
   }
 }
 
@@ -157,10 +201,12 @@ byId("stepper").style.setProperty("--steps", stepper.run.steps.length);
 document.querySelector(".stories").classList.add("steppable");
 drawLegend(byId("sequence-legend"));
 connectTransport(stepper);
-byId("filter").addEventListener("change", () => stepper.applyFilter());
+byId("search").addEventListener("keydown", onSearchKey);
 document.addEventListener("keydown", onKey);
 document.addEventListener("click", onClick);
-addEventListener("hashchange", followAddress);
-stepper.applyFilter(0);
-followAddress();
+addEventListener("hashchange", onAddressChange);
+stepper.restore(readAddress() ?? { step: 0, show: "story" });
+if (readAddress()) {
+  focusStepper();
+}
 new ResizeObserver(() => stepper.resize()).observe(byId("diagram"), { box: "border-box" });

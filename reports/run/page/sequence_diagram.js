@@ -7,12 +7,15 @@
 
 import { byId, classes, element } from "../../player/static/dom.js";
 import { clamp, textWidth } from "../../player/static/geometry.js";
-import { countBelow, NONE } from "./sequence_run.js";
+import { countBelow, includes, NONE, startOf } from "./sequence_run.js";
 import { drawArrow, drawMark, drawSpan } from "./sequence_shapes.js";
 
 const ROW_HEIGHT = 24;
-/** If the column of texts is narrower than this, the time and the hosts get a line of their own. */
-const ONE_LINE_WIDTH = 380;
+/** If the time and the hosts leave less than this for a text, they get a line of their own. */
+const ONE_LINE_WIDTH = 260;
+/** Of the time and the hosts in such a line. */
+const CHAR_WIDTH = 6.7;
+const ROW_PADDING = 32;
 const TWO_LINE_ROW_HEIGHT = 36;
 const MIN_LANE_WIDTH = 16;
 const MAX_LANE_WIDTH = 84;
@@ -20,7 +23,8 @@ const MIN_TEXT_WIDTH = 150;
 /** The part of the width that the lanes get, unless they are too many. */
 const LANES_FRACTION = 0.42;
 const NAME_FONT_SIZE = 12;
-const MAX_ACTOR_CHARS = 16;
+/** A name that needs more lines above its lane is abbreviated and turned. */
+const MAX_NAME_LINES = 3;
 /** The rows that are drawn above and below the visible ones. */
 const SPARE_ROWS = 12;
 /** The rows that stay visible on each side of the cursor. */
@@ -29,6 +33,22 @@ const CONTEXT_ROWS = 3;
 const MAX_STRAIGHT_ROWS = 6;
 /** Browsers limit the height of an element. In a longer diagram, one pixel of scrolling moves further. */
 const MAX_SCROLL_HEIGHT = 8_000_000;
+
+/** Return the width of a text in a monospaced font, in which Chinese characters and emoji are wide. */
+function columnsOf(text) {
+  return text.replace(/[\u2e80-\u{10ffff}]/gu, "  ").length;
+}
+
+/** Split a name at the places where it may continue in another line. */
+function wordsOf(name) {
+  return name.split(/(?<=[-_.])/);
+}
+
+function fitsAboveLane(name, laneWidth) {
+  const widthOf = (text) => textWidth(text, NAME_FONT_SIZE, 700);
+  const room = laneWidth - 2;
+  return widthOf(name) <= MAX_NAME_LINES * room && wordsOf(name).every((word) => widthOf(word) <= room);
+}
 
 export class Diagram {
   /**
@@ -49,9 +69,6 @@ export class Diagram {
     this.end = 0;
     this.laneWidth = 0;
     this.rowHeight = ROW_HEIGHT;
-    for (const name of run.hosts) {
-      element(element(byId("lane-names"), "div", { title: name }), "b", {}, name);
-    }
     this.box.addEventListener("scroll", () => this.followScrolling());
     this.box.addEventListener("click", ({ target }) => {
       const item = target.closest("[data-row]");
@@ -69,45 +86,58 @@ export class Diagram {
     shown.forEach((index, top) => {
       const step = this.run.steps[index];
       if (step.kind === "send") {
-        this.arrows.push({ step, top, bottom: step.read === NONE ? top : rowOf(step.read) });
+        this.arrows.push({ step, top, bottom: includes(shown, step.read) ? rowOf(step.read) : top });
       }
     });
+    // A span whose last step is not shown must not reach a row after that step.
+    const lastRowOf = (end) => (end === Infinity || includes(shown, end) ? rowOf(end) : rowOf(end) - 1);
     this.spans = this.run.spans
-      .filter(({ first }) => shown[rowOf(first)] === first)
-      .map(({ kind, host, first, end }) => ({ kind, host, top: rowOf(first), bottom: rowOf(end) }));
+      .filter(({ kind, first }) => kind !== "call" || includes(shown, first))
+      .map(({ kind, host, first, end }) => ({ kind, host, top: rowOf(first), bottom: lastRowOf(end) }))
+      .filter(({ top, bottom }) => top <= bottom);
     this.measure();
   }
 
   /** Fit the columns to the width of the box. The caller must then call `moveCursor`. */
   measure() {
-    const { hosts, steps } = this.run;
+    const { hosts, shortHosts, steps } = this.run;
     const width = this.box.clientWidth;
-    this.laneWidth = clamp(
-      Math.floor((width * LANES_FRACTION) / hosts.length),
-      MIN_LANE_WIDTH,
-      MAX_LANE_WIDTH,
-    );
-    const lanesWidth = this.laneWidth * hosts.length;
-    const hasTwoLines = width - lanesWidth < ONE_LINE_WIDTH;
-    this.rowHeight = hasTwoLines ? TWO_LINE_ROW_HEIGHT : ROW_HEIGHT;
-    const hasLongName = hosts.some((name) => textWidth(name, NAME_FONT_SIZE, 700) > this.laneWidth - 2);
-    this.box.className = classes("", { "two-lines": hasTwoLines, "turned-names": hasLongName });
+    const chars = shortHosts.map(columnsOf);
     const actorChars = this.arrows.reduce(
-      (most, { step }) => Math.max(most, `${hosts[step.host]} > ${hosts[step.peer]}`.length),
-      Math.max(...hosts.map((name) => name.length)),
+      (most, { step }) => Math.max(most, chars[step.host] + " > ".length + chars[step.peer]),
+      Math.max(...chars),
     );
+    const timeChars = steps.at(-1).at.toFixed(3).length;
+    // The hosts of a row are never cut off, because their names may differ only at the end.
+    const headWidth = (timeChars + actorChars) * CHAR_WIDTH + ROW_PADDING;
+    const room = Math.min(width * LANES_FRACTION, width - headWidth);
+    this.laneWidth = clamp(Math.floor(room / hosts.length), MIN_LANE_WIDTH, MAX_LANE_WIDTH);
+    const lanesWidth = this.laneWidth * hosts.length;
+    const hasTwoLines = width - lanesWidth - headWidth < ONE_LINE_WIDTH;
+    this.rowHeight = hasTwoLines ? TWO_LINE_ROW_HEIGHT : ROW_HEIGHT;
+    const isTurned = !hosts.every((name) => fitsAboveLane(name, this.laneWidth));
+    this.box.className = classes("", { "two-lines": hasTwoLines, "turned-names": isTurned });
+    this.drawNames(isTurned ? shortHosts : hosts);
     const properties = {
       "--lane": `${this.laneWidth}px`,
       "--lanes": `${lanesWidth}px`,
       "--row": `${this.rowHeight}px`,
-      "--least-width": `${lanesWidth + MIN_TEXT_WIDTH}px`,
-      "--time": `${steps.at(-1).at.toFixed(3).length}ch`,
-      "--actor": `${Math.min(actorChars, MAX_ACTOR_CHARS)}ch`,
+      "--least-width": `${lanesWidth + Math.max(MIN_TEXT_WIDTH, headWidth)}px`,
+      "--time": `${timeChars}ch`,
+      "--actor": `${actorChars}ch`,
     };
     for (const [name, value] of Object.entries(properties)) {
       this.box.style.setProperty(name, value);
     }
     byId("all-rows").style.height = `${Math.min(this.fullHeight, MAX_SCROLL_HEIGHT)}px`;
+  }
+
+  drawNames(names) {
+    byId("lane-names").replaceChildren();
+    names.forEach((name, host) => {
+      const label = element(element(byId("lane-names"), "div", { title: this.run.hosts[host] }), "b");
+      label.append(...wordsOf(name).flatMap((word) => [word, document.createElement("wbr")]).slice(0, -1));
+    });
   }
 
   get fullHeight() {
@@ -233,7 +263,7 @@ export class Diagram {
       const end = { x: step.look === "lost" ? nearTarget - 3 : to.x, y };
       return [from, { x: nearTarget, y: from.y }, { x: nearTarget, y }, end];
     }
-    if (top === bottom) {
+    if (step.read === NONE) {
       return [from, { x: to.x + side * Math.min(0.25 * this.laneWidth, 18), y: from.y }];
     }
     if (bottom - top > MAX_STRAIGHT_ROWS) {
@@ -251,12 +281,12 @@ export class Diagram {
       current: row === this.cursor,
       "after-gap": index > (this.shown[row - 1] ?? NONE) + 1,
     };
-    const { time, actor, text, remark } = this.run.describe(index);
-    const title = `${actor} ${text} ${remark}`.trim();
+    const { time, actor, text, remark } = this.run.describe(index, this.run.shortHosts);
+    const title = `${this.run.describe(index).actor} ${startOf(text)} ${remark}`.trim();
     const item = element(list, "li", { class: classes(`${kind} ${look}`, flags), "data-row": row, title });
     element(item, "time", {}, time);
     element(item, "b", {}, actor);
-    element(item, "span", {}, text);
+    element(item, "span", {}, startOf(text));
     if (remark) {
       element(item, "em", {}, remark);
     }

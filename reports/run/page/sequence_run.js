@@ -12,6 +12,7 @@
 
 /** The index of no host, or of no step. */
 export const NONE = -1;
+const START_CHARS = 500;
 
 /** Return how many of the ascending `numbers` are less than `limit`. */
 export function countBelow(numbers, limit) {
@@ -28,6 +29,16 @@ export function countBelow(numbers, limit) {
   return low;
 }
 
+/** Return whether the ascending `numbers` include `number`. */
+export function includes(numbers, number) {
+  return numbers[countBelow(numbers, number)] === number;
+}
+
+/** Return the start of a text that may be too long to lay out at each step. */
+export function startOf(text) {
+  return text.length > START_CHARS ? `${text.slice(0, START_CHARS).replace(/\p{Surrogate}$/u, "")}…` : text;
+}
+
 function stepOf(values, texts) {
   const [at, kind, host, text, peer = NONE, read = NONE, look = 0, remark = 0, isMarked, fields] = values;
   const words = { kind: texts[kind], text: texts[text], look: texts[look], remark: texts[remark] };
@@ -36,8 +47,10 @@ function stepOf(values, texts) {
 
 export class Run {
   /** @param {Object} diagram A `Diagram` of `reports/run/sequence.py`. */
-  constructor({ hosts, texts, steps, spans, story }) {
+  constructor({ hosts, short_hosts, texts, steps, spans, story }) {
     this.hosts = hosts;
+    /** Distinct abbreviations of their names. */
+    this.shortHosts = short_hosts;
     /** @type {Step[]} */
     this.steps = steps.map((values) => stepOf(values, texts));
     /** @type {Span[]} */
@@ -85,14 +98,14 @@ export class Run {
     return this.spans.filter(({ first, end }) => first <= step && step < end);
   }
 
-  /** Return the columns of a step, in the notation of the story. */
-  describe(index) {
+  /** Return the columns of a step, in the notation of the story, with these names for the hosts. */
+  describe(index, names = this.hosts) {
     const { at, kind, host, peer, text, remark } = this.steps[index];
-    const name = this.hosts[host] ?? "";
+    const name = names[host] ?? "";
     const sign = { send: ">", read: "<" }[kind];
     return {
       time: at.toFixed(3),
-      actor: sign ? `${name} ${sign} ${this.hosts[peer]}` : name,
+      actor: sign ? `${name} ${sign} ${names[peer]}` : name,
       text: kind === "read" ? `reads ${text}` : text,
       remark: remark && `(${remark})`,
     };

@@ -1,6 +1,7 @@
-/** The full text of the current step, and a card with the state of each host after it. */
+/** The text of the current step, and a card with the state of each host after it. */
 
-import { byId, classes, element } from "../../player/static/dom.js";
+import { button, byId, classes, element } from "../../player/static/dom.js";
+import { startOf } from "./sequence_run.js";
 
 /** Of a longer value, only the part that differs is marked. */
 const SHORT_VALUE_CHARS = 40;
@@ -11,10 +12,23 @@ export function drawStep(run, step, since) {
   const { time, actor, text, remark } = run.describe(step);
   const omitted = step - since - 1;
   const gap = omitted && `after ${omitted.toLocaleString("en")} omitted ${omitted === 1 ? "step" : "steps"}`;
+  const heading = `${time} s${actor && ` · ${actor}`}`;
+  const whole = `${text} ${remark}`.trim();
   box.replaceChildren();
   box.scrollTop = 0;
-  element(box, "div", { class: "when" }, [`${time} s`, actor, gap].filter(Boolean).join(" · "));
-  element(box, "div", { class: "what" }, `${text} ${remark}`.trim());
+  element(box, "div", { class: "when" }, gap ? `${heading} · ${gap}` : heading);
+  element(box, "div", { class: "what" }, startOf(whole));
+  if (startOf(whole) !== whole || box.scrollHeight > box.clientHeight) {
+    box.prepend(button(box, "show all", () => showWhole(heading, whole), { id: "show-whole" }));
+  }
+}
+
+function showWhole(heading, text) {
+  const dialog = byId("whole");
+  byId("whole-title").textContent = heading;
+  dialog.querySelector("pre").textContent = text;
+  dialog.showModal();
+  dialog.querySelector("pre").scrollTop = 0;
 }
 
 /** Draw the state of each host after a step, and mark what has changed after the step `since`. */

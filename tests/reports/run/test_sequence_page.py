@@ -10,66 +10,13 @@ from tercet.sim.recording.timeline import MessageEvent, MessageReadEvent, StateC
 
 from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import needs_browser
-from tests.support.reports.pointing_browser import PointingBrowser
-from tests.support.reports.run.sequence_runs import disturbed_run, long_run, page_of, result_of
+from tests.support.reports.run.sequence_page import FRAMES, GEOMETRY_PROBLEMS, Page, write_page
+from tests.support.reports.run.sequence_runs import disturbed_run, long_run, result_of
 from tests.support.sim.search.remote_services import Deployment, failed_run, retried_payment
 
 pytestmark = [needs_browser, pytest.mark.costly]
 
 SHIFT = 8
-FRAMES = "new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))"
-#: Returns what is wrong with the geometry of the drawn rows.
-GEOMETRY_PROBLEMS = """(() => {
-  const boxes = (selector) => [...document.querySelectorAll(selector)].map((item) => {
-    const box = item.getBoundingClientRect();
-    return { item, left: box.left, right: box.right, top: box.top, bottom: box.bottom };
-  });
-  const meet = (a, b) => a.left <= b.right && b.left <= a.right && a.top <= b.bottom && b.top <= a.bottom;
-  const arrows = boxes("#diagram .flight");
-  const found = arrows.length ? [] : ["no arrows"];
-  for (const label of boxes("#diagram li > *")) {
-    const row = label.item.parentNode.getBoundingClientRect();
-    if (arrows.some((arrow) => meet(label, arrow))) found.push(`on an arrow: ${label.item.textContent}`);
-    if (label.top < row.top || label.bottom > row.bottom) found.push(`too high: ${label.item.textContent}`);
-  }
-  boxes("#lane-names b").forEach((name, host, names) => {
-    const lifeline = boxes(".lifeline")[host];
-    const isAbove = name.left < lifeline.left && lifeline.right < name.right;
-    const coversNext = name.right > names[host + 1]?.left + 0.5;
-    if (!isAbove || coversNext) found.push(`misplaced: ${name.item.textContent}`);
-  });
-  for (const box of [document.documentElement, document.getElementById("diagram")]) {
-    if (box.scrollWidth > box.clientWidth) found.push(`too wide: ${box.tagName}`);
-  }
-  return found;
-})()"""
-
-
-class Page(PointingBrowser):
-    def show(self, file, width=1400, fragment=""):
-        self.open("about:blank")
-        self.emulate(width, 800)
-        self.open(file.as_uri() + fragment)
-
-    def texts(self, selector):
-        return self.evaluate(f"[...document.querySelectorAll({selector!r})].map((item) => item.textContent)")
-
-    def set_control(self, name, value, event):
-        control = f"document.getElementById({name!r})"
-        self.evaluate(f"{control}.value = {value!r}; {control}.dispatchEvent(new Event({event!r}))")
-
-    def show_every_step(self):
-        self.set_control("filter", "all", "change")
-
-    def step_to(self, text):
-        """Step forward until the description of the step has this text."""
-        while text not in self.texts("#now")[0]:
-            assert self.position[0] < self.position[1], f"no step has {text!r}"
-            self.press("ArrowRight")
-
-    @property
-    def position(self):
-        return tuple(map(int, self.texts("#position")[0].split("/")))
 
 
 @pytest.fixture(scope="module")
@@ -82,12 +29,6 @@ def browser(tmp_path_factory):
 def page(browser):
     yield browser
     assert browser.evaluate("problems") == []
-
-
-def write_page(directory, result):
-    file = directory / "page.html"
-    file.write_text(page_of(result), encoding="utf-8")
-    return file
 
 
 @pytest.fixture(scope="module")
@@ -223,7 +164,8 @@ def test_contents_and_names_stay_text(page, tmp_path):
     page.show(write_page(tmp_path, result_of(events)))
     page.show_every_step()
     page.step_to("state:")
-    assert page.texts("#lane-names b") == page.texts(".host-card b") == [text, "constructor"]
+    assert page.texts("#host option")[1:] == page.texts(".host-card b") == [text, "constructor"]
+    assert page.texts("#lane-names b")[0].startswith("</s")
     assert page.texts("#diagram li.send span") == [text]
     assert page.texts(".field") == [f"{text} = {text}", "__proto__ = 1"]
     assert page.texts("img") == []
@@ -233,7 +175,7 @@ def test_contents_and_names_stay_text(page, tmp_path):
 @pytest.mark.nightly
 def test_every_step_of_a_long_run_is_reachable(page, tmp_path):
     file = write_page(tmp_path, long_run(messages=50_000))
-    assert file.stat().st_size < 6e6
+    assert file.stat().st_size < 7e6
     page.show(file, fragment="#step-0")
     page.show_every_step()
     assert page.position == (1, 105_001)

@@ -125,3 +125,32 @@ def disturbed_run() -> SimulationResult:
     result = run_test(test, WorldConfig(members=0, clients=0, limit=60), read_plan("1"), records_calls=True)
     assert "linearizability" in str(result.error), result.error
     return result
+
+
+def two_leaders(names: Sequence[str], texts: Sequence[str]) -> SimulationResult:
+    """Return a real run in which the first host sends texts to the second. Then an invariant fails."""
+    sender, receiver, *_ = names
+
+    async def test(world):
+        states = {name: {"leads": name == sender, "motto": texts[0]} for name in names}
+
+        async def node(name):
+            tercet.expose(states[name])
+            with trio.socket.socket(type=socket.SOCK_DGRAM) as sock:
+                await sock.bind(("0.0.0.0", PORT))
+                while await sock.recv(10_000) != texts[-1].encode():
+                    pass
+                states[name]["leads"] = True
+                await trio.sleep_forever()
+
+        @world.always
+        def one_leader(states):
+            leaders = sum(state.leads for state in states.values())
+            assert leaders <= 1, f"assert {leaders} <= 1"
+
+        hosts = {name: world.host(name, node, name) for name in names}
+        await trio.sleep(0.1)
+        for text in texts:
+            await hosts[sender].run(_send, text, receiver)
+
+    return run_test(test, WorldConfig(members=0, clients=0, limit=60), read_plan("1"), records_calls=True)
