@@ -56,6 +56,7 @@ class Stepper {
   applyFilters() {
     this.select(this.step);
     writeAddress(this.view);
+    byId("stepper").scrollIntoView({ block: "nearest" }); // the filters may be at the bottom of the window
   }
 
   /**

@@ -3,7 +3,7 @@
 import { byId, element } from "../../player/static/dom.js";
 import { NONE } from "./sequence_run.js";
 
-/** JSON and Python write one value with different quotes, case and spaces at signs. A search ignores those. */
+/** JSON and Python write one value with different quotes, case and spacing, so a search ignores those. */
 function normalized(text) {
   const words = text.toLowerCase().replaceAll("'", '"').trim();
   return words.replace(/\s+/g, " ").replace(/ ?([",:=<>()[\]{}]) ?/g, "$1");

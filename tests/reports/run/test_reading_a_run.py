@@ -94,6 +94,7 @@ def test_search_finds_a_message_which_stays_current_without_the_filter(page, lon
     page.show(long_page, **screen)
     page.search("['Append',126]")
     assert page.texts("#diagram li span") == ['["append", 126]', 'reads ["append", 126]']
+    assert page.evaluate("diagram.getBoundingClientRect().bottom < innerHeight")
     page.press("Home")  # it moves the caret
     page.press("Enter")
     assert page.position == (2, 2)
