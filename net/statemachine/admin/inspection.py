@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias, cast, get_args, get_origin
+from typing import Any, Final, NamedTuple, TypeAlias, cast, get_args
 
 import msgspec
 
@@ -40,7 +40,7 @@ from ..rows.layout import (
     is_field,
     stored_time,
 )
-from ..rows.table_keys import KeyCodec, decode_key, key_type_of
+from ..rows.table_keys import decode_key
 from ..values.codec import encode
 from ..values.shape import TABLE
 from .job_descriptions import (
@@ -52,6 +52,7 @@ from .job_descriptions import (
     describe_worker,
     has_own_controls,
 )
+from .key_selection import ALL_KEYS, KeyRange, prefix_range, row_key_of, search_range
 from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
 
@@ -64,11 +65,9 @@ RESPONSE_BYTES: Final = 512 << 10
 SKIPPED_MAX: Final = 10_000
 _KEYS_PER_DECODED_ROW: Final = 10  # the work for one job or group, in the unit of ``Pace``
 _JOB_TABLE_PARTS: Final = (rpc.InspectRequest.JOBS, rpc.InspectRequest.WORKERS, rpc.InspectRequest.GROUPS)
-_PREFIX_CHARACTERS_MAX: Final = 2000  # enough for the JSON of any key
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
 _Groups: TypeAlias = Mapping[str, Group]
-_KeyRange: TypeAlias = tuple[bytes, bytes | None]  # the start and the stop of a scan
 
 
 class _PageElement(NamedTuple):
@@ -145,11 +144,9 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
     timers = groups.get(machine + TIMERS, _NO_ROWS)
     events = groups.get(machine + EVENTS, _NO_ROWS)
-    names = {field_of(name) for name in schema.stored if is_field(name)}
-    # An imported schema may have only some parts of a job table.
-    fields = sorted(name for name in names if _stored_name(schema, name) in schema.stored)
+    fields = _field_names(schema)
     _check_request(request, fields)
-    key_range = _prefix_range(schema, request) if request.prefix else (b"", None)
+    key_range = _selected_range(schema, request)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
 
@@ -173,6 +170,36 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     return response
 
 
+def read_stored_value(groups: _Groups, machine: str, field: str, key: str) -> bytes:
+    """Return the msgpack of the whole value of an ordinary field, an item or a job.
+
+    Args:
+        key: As in ``InspectedItem.key``; "" for an ordinary field.
+
+    Raises:
+        RpcRejected: As ``inspect`` does, and NOT_FOUND if the table lacks the key.
+    """
+    schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
+    _require_field(machine, field, _field_names(schema))
+    stored_name = _stored_name(schema, field)
+    group, row_key = locate_values(machine, schema, stored_name)
+    if row_key is None:
+        row_key = row_key_of(schema.stored[stored_name].shape.parts["key"], field, key)
+    elif key:
+        raise RpcRejected(Status.INVALID_ARGUMENT, f"{machine}.{field} is not a table, and so has no keys")
+    row = groups.get(group, _NO_ROWS).get(row_key)
+    if row is None:
+        raise RpcRejected(Status.NOT_FOUND, f"{machine}.{field}[{key[:300]}] does not exist")
+    _stamp, data = split_stamp(row)
+    return bytes(data)
+
+
+def _field_names(schema: Schema) -> list[str]:
+    names = {field_of(name) for name in schema.stored if is_field(name)}
+    # An imported schema may have only some parts of a job table.
+    return sorted(name for name in names if _stored_name(schema, name) in schema.stored)
+
+
 def _stored_name(schema: Schema, field: str) -> str:
     """Return the name under which the values of a field are stored. For a job table, it is that of a part."""
     values = part_name(field, "values")
@@ -184,7 +211,7 @@ def _add_requested_field(
     groups: _Groups,
     schema: Schema,
     request: rpc.InspectRequest,
-    key_range: _KeyRange,
+    key_range: KeyRange,
     limit: int,
 ) -> Steps[str]:
     """Add the field that ``request`` names to ``response``, and for a table up to ``limit`` of its items.
@@ -201,35 +228,31 @@ def _add_requested_field(
     # Each response describes the table, and has one page of its items.
     response.fields.append(_describe_field(groups, machine, schema, request.field))
     table_group, _ = locate_values(machine, schema, stored_name)
-    elements = _item_elements(groups.get(table_group, _NO_ROWS), key_range, request.after)
-    return (yield from _fill_page(response.items, elements, limit))
+    rows = groups.get(table_group, _NO_ROWS)
+    response.previous = _previous_token(rows, key_range, request.after, limit)
+    return (yield from _fill_page(response.items, _item_elements(rows, key_range, request.after), limit))
 
 
-def _prefix_range(schema: Schema, request: rpc.InspectRequest) -> _KeyRange:
-    """Return the row keys that ``request.prefix`` selects. Raises ``RpcRejected`` if it fits no key."""
+def _previous_token(rows: Group, key_range: KeyRange, page_token: str, limit: int) -> str:
+    """Return the token of the ``limit`` items that end with ``page_token``; "" if no item precedes them."""
+    start, stop = key_range
+    page_start = _parse_hex_token(page_token) + b"\0"
+    earlier_rows = rows.scan(start, min(page_start, stop or page_start), reverse=True)
+    row_key, _ = next(islice(earlier_rows, limit, None), (b"", b""))
+    return row_key.hex()
+
+
+def _selected_range(schema: Schema, request: rpc.InspectRequest) -> KeyRange:
+    """Return the row keys that a request selects. Raises ``RpcRejected`` if its selection fits no key."""
+    if not request.prefix and not request.search:
+        return ALL_KEYS
     stored_name = _stored_name(schema, request.field)
     if not request.field or schema.stored[stored_name].shape.kind != TABLE:
         raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix needs a field that is a table")
     shape = schema.stored[stored_name].shape.parts["key"]
-    prefix = request.prefix[:_PREFIX_CHARACTERS_MAX]
-    try:
-        kind = key_type_of(shape)
-        if get_origin(kind) is not tuple:
-            row_key = KeyCodec(kind, request.field).encode_for_insert(_parse_key(prefix, kind))
-            return row_key, row_key + b"\0"
-        parts = msgspec.json.decode(prefix, type=list)
-        kind = key_type_of(shape, len(parts))
-        return KeyCodec(kind, request.field).prefix_range(msgspec.convert(parts, kind, strict=False))
-    except (msgspec.DecodeError, TypeError, ValueError, RecursionError) as problem:
-        text = f'a prefix is a whole key, or the first parts of a tuple key, such as ["ann"]: {problem}'
-        raise RpcRejected(Status.INVALID_ARGUMENT, text) from None
-
-
-def _parse_key(text: str, kind: Any) -> Any:
-    """Parse a key that is not a tuple. The quotes of a JSON string are optional, as a shell removes them."""
-    if text.startswith('"'):
-        text = msgspec.json.decode(text, type=str)
-    return msgspec.convert(text, kind, strict=False)
+    if request.search:
+        return search_range(shape, request.field, request.search)
+    return prefix_range(shape, request.field, request.prefix)
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
@@ -244,20 +267,26 @@ def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
         raise RpcRejected(Status.INVALID_ARGUMENT, text)
     if request.job_group and request.part != request.JOBS:
         raise RpcRejected(Status.INVALID_ARGUMENT, "a group selects only jobs")
-    if request.prefix and request.part in (request.WORKERS, request.GROUPS):
+    if request.prefix and request.search:
+        raise RpcRejected(Status.INVALID_ARGUMENT, "pass either a prefix or a search")
+    selects_keys = request.prefix or request.search
+    if selects_keys and request.part in (request.WORKERS, request.GROUPS):
         raise RpcRejected(Status.INVALID_ARGUMENT, "a prefix selects only items and jobs")
     if request.job_state:
         if request.job_state not in get_args(JobState):
             states = ", ".join(get_args(JobState))
             text = f"unknown job state {request.job_state[:100]!r}; available: {states}"
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
-        if request.part != request.JOBS or request.prefix:
+        if request.part != request.JOBS or selects_keys:
             raise RpcRejected(Status.INVALID_ARGUMENT, "a state selects only jobs, and only without a prefix")
-    needs_field = request.field or request.part in _JOB_TABLE_PARTS
-    if needs_field and request.field not in fields:
+    if request.field or request.part in _JOB_TABLE_PARTS:
+        _require_field(request.machine, request.field, fields)
+
+
+def _require_field(machine: str, field: str, fields: list[str]) -> None:
+    if field not in fields:
         available = ", ".join(fields) or "none"
-        text = f"{request.machine} has no field {request.field[:100]!r}; available: {available}"
-        raise RpcRejected(Status.NOT_FOUND, text)
+        raise RpcRejected(Status.NOT_FOUND, f"{machine} has no field {field[:100]!r}; available: {available}")
 
 
 def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, schema: Schema) -> None:
@@ -365,7 +394,7 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
         )
 
 
-def _item_elements(rows: Group, key_range: _KeyRange, page_token: str) -> _Elements:
+def _item_elements(rows: Group, key_range: KeyRange, page_token: str) -> _Elements:
     """Yield the items of a table that follow a page token, each with its own token.
 
     From time to time this yields ``_PAUSE`` instead, which asks the caller to let the event loop run.
@@ -403,7 +432,7 @@ def _add_job_table_page(
     groups: _Groups,
     schema: Schema,
     request: rpc.InspectRequest,
-    key_range: _KeyRange,
+    key_range: KeyRange,
     limit: int,
 ) -> Steps[str]:
     """Add a job table to ``response``, with up to ``limit`` of its jobs, workers or groups.
@@ -441,7 +470,7 @@ def _job_elements(
     table: StoredJobs,
     values: Group,
     request: rpc.InspectRequest,
-    key_range: _KeyRange,
+    key_range: KeyRange,
     after: bytes,
     time: Time,
 ) -> _Elements:

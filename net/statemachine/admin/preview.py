@@ -24,6 +24,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from ..values.round_trip import NESTING_MAX
+
 #: Stands where the rest of a value is omitted.
 CUT: Final = "...(cut)"
 #: The stored bytes that a preview shows. Each element counts as ``_ELEMENT_BYTES`` more.
@@ -114,17 +116,18 @@ class _Preview(NamedTuple):
     is_cut: bool  # a part of the value is omitted
 
 
-def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> _Preview:
+def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES, depth: int = _DEPTH_MAX) -> _Preview:
     """Return the start of a msgpack value as valid JSON, and whether anything is omitted.
 
     Malformed input does not raise, but is omitted entirely.
 
     Args:
         budget: About how many stored bytes to show. ``CUT`` stands for the rest.
+        depth: The number of nesting levels to show.
     """
     reader = _Reader(memoryview(data), budget)
     try:
-        value = reader.read(_DEPTH_MAX)
+        value = reader.read(depth)
         return _Preview(msgspec.json.encode(value).decode(), reader.is_cut)
     except (LookupError, msgspec.DecodeError):
         # A ``LookupError`` means that the data ends early or has an invalid first byte.
@@ -137,7 +140,7 @@ def complete_json(data: bytes) -> str:
     # and at worst every byte is an element of its own. The budget suffices for one byte more than that.
     cost_per_byte_max = _ELEMENT_BYTES + 1
     budget = (len(data) + 1) * cost_per_byte_max
-    return preview(data, budget).json
+    return preview(data, budget, depth=NESTING_MAX + 1).json
 
 
 def preview_json(text: str) -> _Preview:

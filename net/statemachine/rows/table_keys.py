@@ -154,6 +154,14 @@ def decode_key(data: bytes) -> Any:
     return key
 
 
+def text_prefix_range(text: str, *, is_in_tuple: bool) -> tuple[bytes, bytes]:
+    """Return the start and the stop of the keys that begin with a text, or whose first parts do."""
+    start = _encode_str(text).removesuffix(b"\0")
+    if is_in_tuple:
+        start = b"(" + start
+    return start, start + b"\xff"  # no character starts with this byte
+
+
 def decode_last_int(data: bytes) -> int:
     """Return the int that ends a tuple key, without decoding the other parts."""
     return int.from_bytes(data[-1 - _INT_BYTES : -1]) - _INT_OFFSET

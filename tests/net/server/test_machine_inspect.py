@@ -20,7 +20,7 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import InspectRequest, InspectResponse, ResetTimeRequest
-from tercet.net.statemachine.admin.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect
+from tercet.net.statemachine.admin.inspection import LIMIT_MAX, RESPONSE_BYTES, inspect, read_stored_value
 from tercet.net.statemachine.admin.preview import CUT, PREVIEW_BYTES, preview
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import Plan, Schema
@@ -166,6 +166,8 @@ def test_work_per_step_does_not_grow_with_the_rows(selection: dict[str, str]) ->
             ({"field": "d", "prefix": text}, Status.INVALID_ARGUMENT)
             for text in ("ann", "1.5", '"1', "9" * 30, "[" * 9999)
         ),
+        *(({"field": field, "search": "ann"}, Status.INVALID_ARGUMENT) for field in ("", "n", "d")),
+        ({"field": "d", "search": "1", "prefix": "1"}, Status.INVALID_ARGUMENT),
         ({"part": 9}, Status.INVALID_ARGUMENT),
         ({"part": "TIMERS", "field": "d"}, Status.INVALID_ARGUMENT),
         *(({**one, "after": "²/z"}, Status.INVALID_ARGUMENT) for one in PARTS.values()),
@@ -269,13 +271,50 @@ for_each_key_type = pytest.mark.parametrize(
 )
 
 
-def select_keys(kind: Any, keys: list[Any], prefix: str) -> list[str]:
+def table_of(kind: Any, keys: list[Any], value: Any = 0) -> dict[str, Group]:
     fields = {"d": table_shape(kind, shape_of(int))}
     schema = Schema(1, fields, stored=Plan(Schema(1, fields), None).new_fields)
-    items = {KeyCodec(kind, "d").encode_for_insert(key): encode(0) for key in keys}
-    groups = {SCHEMAS: Group({b"m": encode(schema)}), "m.d": Group(items)}
-    response = finish(inspect(groups, InspectRequest(machine="m", field="d", prefix=prefix)))
-    return [item.key for item in response.items]
+    items = {KeyCodec(kind, "d").encode_for_insert(key): encode(value) for key in keys}
+    return {SCHEMAS: Group({b"m": encode(schema)}), "m.d": Group(items)}
+
+
+def select_keys(kind: Any, keys: list[Any], prefix: str = "", search: str = "") -> list[str]:
+    request = InspectRequest(machine="m", field="d", prefix=prefix, search=search)
+    return [item.key for item in finish(inspect(table_of(kind, keys), request)).items]
+
+
+_WORDS = ["", "a", "a\0", "a\0b", "a ", "a\U0010ffff", "ab", "b", '"a', "17", "170"]
+
+
+@pytest.mark.parametrize("search", _WORDS[1:])
+def test_search_selects_the_strings_that_start_with_it(search: str) -> None:
+    matches = sorted(word for word in _WORDS if word.startswith(search))
+    assert list(map(json.loads, select_keys(str, _WORDS, search=search))) == matches
+    assert list(map(json.loads, select_keys(str, _WORDS, search=json.dumps(search)))) == [search]
+    pairs = select_keys(tuple[str, int], [(word, 1) for word in _WORDS], search=search)
+    assert list(map(json.loads, pairs)) == [[word, 1] for word in matches]
+
+
+@for_each_key_type
+def test_shown_key_finds_its_item_and_opens_its_value(kind: Any, parts: list[Any]) -> None:
+    pairs = [(part, 1) for part in parts]
+    for key, pair in zip(select_keys(kind, parts), select_keys(tuple[kind, int], pairs), strict=True):
+        assert select_keys(kind, parts, search=key)[0] == key
+        assert select_keys(tuple[kind, int], pairs, search=pair) == [pair]
+        if not key.startswith("["):
+            assert select_keys(tuple[kind, int], pairs, search=key) == [pair]
+        assert read_stored_value(table_of(kind, parts, "value"), "m", "d", key) == encode("value")
+
+
+def test_previous_token_leads_back_through_the_pages_of_a_search() -> None:
+    groups = table_of(str, [f"{letter}{number}" for letter in "abc" for number in range(10)])
+    tokens = [""]
+    for number in range(4):
+        request = InspectRequest(machine="m", field="d", search="b", limit=3, after=tokens[-1])
+        page = finish(inspect(groups, request))
+        assert page.previous == tokens[max(0, number - 1)]
+        tokens.append(page.next)
+    assert tokens[-1] == ""
 
 
 @for_each_key_type
