@@ -21,6 +21,7 @@ from .packets import (
     HEADER,
     LEAVE,
     OPEN,
+    POLL,
     REDACT,
     RESET,
     RETIRE,
@@ -50,6 +51,7 @@ class Endpoint:
     Attributes:
         link: The newest link, unless it has ended or is retired.
         needs_token: A member has not accepted the token. The driver resets this.
+        is_polled: A member has requested a ``Report`` on the link that was read last. The driver resets this.
     """
 
     def __init__(self, secret: bytes, patience: float, token: Callable[[], str]) -> None:
@@ -58,6 +60,7 @@ class Endpoint:
         self.link: Link | None = None
         self.shortcuts = Shortcuts()
         self.needs_token = False
+        self.is_polled = False
         self._token = token
         self._secret = secret
         self._patience = patience
@@ -193,6 +196,8 @@ class Endpoint:
                 self._accept(link, circuit_id, body_of(received, Open), now)
             elif kind == LEAVE:
                 self._retire_link(link)
+            elif kind == POLL:
+                self.is_polled = True
 
     def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
         try:

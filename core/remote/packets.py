@@ -43,6 +43,8 @@ HANG_UP: Final = 8  # toward the callee, with ``Close``
 RESET: Final = 9  # toward the caller, with ``Close``
 RETIRE: Final = 10  # toward the caller: make new calls on another circuit
 REDACT: Final = 11  # toward the callee: the caller may no longer read the details of errors
+POLL: Final = 12  # from a member to an endpoint: send a ``REPORT``
+REPORT: Final = 13  # with ``Report``
 
 
 class ProtocolError(Exception):
@@ -101,6 +103,22 @@ class Close(_Body, frozen=True):
     reason: str = ""
     #: In a ``RESET``: the callee has read, and will read, none of the caller's packets after this many.
     delivered: int = 0
+
+
+class MethodCalls(_Body, frozen=True):
+    """The open calls and streams of one method, in one endpoint."""
+
+    service: str
+    method: str
+    running: int  # the tasks that the endpoint runs for its callers
+    waiting: int  # the calls that it has made
+
+
+class Report(_Body, frozen=True):
+    """The response to ``POLL``, for the console."""
+
+    process: str  # "": another link is the endpoint's own, so this report says nothing
+    methods: tuple[MethodCalls, ...] = ()  # only those with open calls
 
 
 Body = TypeVar("Body", bound=_Body)

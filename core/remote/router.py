@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -28,7 +28,9 @@ from .packets import (
     OPEN,
     PACKET_BYTES_MAX,
     PING_SECONDS,
+    POLL,
     REDACT,
+    REPORT,
     RESET,
     RETIRE,
     SILENCE_SECONDS,
@@ -40,6 +42,7 @@ from .packets import (
     Link,
     Open,
     ProtocolError,
+    Report,
     body_of,
     packet,
 )
@@ -56,6 +59,14 @@ _REASON_CHARACTERS_MAX: Final = 1000
 Identify: TypeAlias = Callable[[str, str], "str | None"]
 
 
+class EndpointCalls(NamedTuple):
+    """An endpoint's response to a poll."""
+
+    endpoint: int
+    report: Report
+    is_stranger: bool  # auth is enabled, and no circuit has shown that the endpoint has a user
+
+
 class Port(Link):
     """A member's end of a link, to another member or to an endpoint.
 
@@ -64,6 +75,7 @@ class Port(Link):
         endpoint: Its ID; 0 if the link is that of a member.
         token: The one that its endpoint has sent last.
         is_full: The driver has no memory for further packets to it. A path that needs one is closed.
+        report: Its endpoint's response to the last poll; None until that arrives.
     """
 
     def __init__(self, unsent: list[Link], member: int, endpoint: int, common_name: str) -> None:
@@ -73,6 +85,7 @@ class Port(Link):
         self.common_name = common_name
         self.token = ""
         self.is_full = False
+        self.report: Report | None = None
         self.paths: dict[int, _Path] = {}
         if not member:
             self.packet_bytes_max = CONTROL_BYTES_MAX  # a stranger must not make this member buffer more
@@ -205,6 +218,23 @@ class Router:
                 self._close(path, "its process does not respond")
         return [port for port in self.ports if not port.tick(PING_SECONDS)]
 
+    # Open calls.
+
+    def poll_endpoints(self) -> None:
+        """Forget the reports, and request a new one from each endpoint."""
+        for port in self.endpoints.values():
+            port.report = None
+            if not port.is_full:
+                port.send(packet(POLL))
+
+    def reported_calls(self) -> list[EndpointCalls]:
+        """Return the responses to the last poll."""
+        return [
+            EndpointCalls(port.endpoint, port.report, port.is_stranger and self._auth().enabled)
+            for port in self.endpoints.values()
+            if port.report is not None and port.report.process
+        ]
+
     # Packets.
 
     def receive(self, port: Port, data: bytes) -> None:
@@ -236,6 +266,8 @@ class Router:
             self._on_accept(port, circuit, body_of(data, Accept))
         elif kind == LEAVE and not port.member:
             self._on_leave(port)
+        elif kind == REPORT and not port.member:
+            port.report = body_of(data, Report)
         elif path is not None and port is path.caller and kind in (TO_CALLEE, HANG_UP, REDACT):
             self._from_caller(path, kind)
         elif path is not None and port is path.callee and kind in (TO_CALLER, RESET, RETIRE):

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
+from math import inf
 from typing import Final, NamedTuple, cast
 
 import trio
@@ -27,7 +28,7 @@ from tercet.core.remote.packets import (
     endpoint_id,
     packet,
 )
-from tercet.core.remote.router import Port, Router
+from tercet.core.remote.router import EndpointCalls, Port, Router
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.peer import PeerProtocolError
 
@@ -50,6 +51,9 @@ _LINK_BYTES_MIN: Final = 256 << 10
 #: A stopping member relays the open calls for this long.
 DRAIN_SECONDS: Final = 5.0  # Fixed: it bounds the delay of a stop.
 _DRAIN_POLL_SECONDS: Final = 0.02
+#: A poll waits this long for the reports of the processes.
+POLL_SECONDS: Final = 0.5  # Fixed: it bounds the delay of the console.
+_REPORT_CHECK_SECONDS: Final = 0.02
 _DIAL_BACKOFF_SECONDS: Final = 2.0
 
 
@@ -91,6 +95,7 @@ class Relay:
         self._nursery: trio.Nursery | None = None
         self._context: Context  # of ``run``
         self._first_port = Waker()
+        self._poll_ends_at = -inf
         world.probe.add_source(self._samples)
 
     def _identify(self, token: str, common_name: str) -> str | None:
@@ -146,6 +151,21 @@ class Relay:
 
     def _has_open_work(self) -> bool:
         return bool(self.router.paths) or any(pipe.pending_bytes for pipe in self._pipes.values())
+
+    async def poll_open_calls(self) -> list[EndpointCalls]:
+        """Return the open calls of the attached processes that respond within ``POLL_SECONDS``.
+
+        Callers within that time share one poll, so the number of open consoles does not burden a process.
+        """
+        clock = self._world.clock
+        if clock.monotonic() >= self._poll_ends_at:
+            self._poll_ends_at = clock.monotonic() + POLL_SECONDS
+            self.router.poll_endpoints()
+            self._flush()
+        with clock.timeout(max(0, self._poll_ends_at - clock.monotonic())):
+            while any(port.report is None for port in self.router.endpoints.values()):
+                await clock.sleep(_REPORT_CHECK_SECONDS)
+        return self.router.reported_calls()
 
     # Accepting and dialing.
 

@@ -14,7 +14,16 @@ from trio.lowlevel import enable_ki_protection
 from tercet.core.errors import TercetError
 from tercet.core.remote.callee import Task
 from tercet.core.remote.endpoint import Endpoint
-from tercet.core.remote.packets import Link, ProtocolError
+from tercet.core.remote.packets import (
+    CONTROL_BYTES_MAX,
+    REPORT,
+    Link,
+    MethodCalls,
+    ProtocolError,
+    Report,
+    packet,
+)
+from tercet.net.real.client_world import process_name
 
 from ..rpc.client import RpcClient
 from .attachment import Attachment
@@ -108,7 +117,22 @@ class Driver:
         if endpoint.needs_token:
             endpoint.needs_token = False
             self.loop.start_on_client(self._renew_token)
+        if endpoint.is_polled:
+            endpoint.is_polled = False
+            self._report_open_calls(link)
         self.flush()
+
+    def _report_open_calls(self, link: Link) -> None:
+        methods = tuple(
+            MethodCalls(method.service, method.name, metrics.open_tasks, metrics.open_calls)
+            for method, metrics in self.metrics.items()
+            if metrics.open_tasks or metrics.open_calls
+        )
+        report = packet(REPORT, body=Report(process_name(self.client.world), methods))
+        # The member of a shortcut takes it for another endpoint. Any member closes a link for a long packet.
+        if link is not self._newest_link or len(report) > CONTROL_BYTES_MAX:
+            report = packet(REPORT, body=Report(process=""))
+        link.send(report)
 
     def tick(self) -> None:
         """Let ``TICK_SECONDS`` pass."""

@@ -86,14 +86,15 @@ EXEMPT = {
     "only in memory": "core/raft/log core/raft/state net/replica/verdict",
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
-        net/statemachine/admin/job_descriptions net/statemachine/admin/preview""",
+        net/statemachine/admin/job_descriptions net/statemachine/admin/key_selection
+        net/statemachine/admin/preview net/statemachine/classes/method_info""",
 }
 #: By their modules, the types of the part "machines" that a call between processes also sends, as bytes.
 _SENT_IN_CALLS = {"errors": "_Exception", "values.call_types": "Description"}
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {
     "response_type": ["_KeysHash", "_StateHashes"],
-    "body_type": ["Hello", "Welcome", "Open", "Accept", "Close"],
+    "body_type": ["Hello", "Welcome", "Open", "Accept", "Close", "Report"],
     "cls": ["Incarnation"],
     "kind": ["User", "Role"],
     "form": ["_ByName", "_ByPosition"],

@@ -28,6 +28,7 @@ _FRAMES: Final = {
 _KINDS: Final = {
     packets.OPEN: 4, packets.ACCEPT: 2, packets.TO_CALLEE: 6, packets.TO_CALLER: 6, packets.HANG_UP: 1,
     packets.RESET: 2, packets.RETIRE: 1, packets.REDACT: 1, packets.LEAVE: 1, packets.HELLO: 1, 255: 1,
+    packets.POLL: 1, packets.REPORT: 1,
 }  # fmt: skip
 
 
@@ -56,6 +57,8 @@ def _fields(rng: random.Random, kind: int, known: Knowledge) -> list[object]:
         return [rng.choice(known.endpoints), service, token, rng.random() < 0.5, rng.choice(_NUMBERS)]
     if kind == packets.ACCEPT:
         return [service, token]
+    if kind == packets.REPORT:
+        return [token, [[service, "call", rng.choice(_NUMBERS), rng.choice(_NUMBERS)]]]
     if kind in (packets.TO_CALLEE, packets.TO_CALLER):
         return [
             rng.choice(_NUMBERS),
