@@ -24,6 +24,7 @@ from tercet.core.trace import write_trace
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.server.auth.authenticator import Authenticator, Check, Permission, token_of
 from tercet.net.server.parts import MemberParts
+from tercet.net.statemachine.admin.inspection import read_stored_value
 from tercet.net.world import World
 
 from ..diagnostics.recorder import RequestRecorder
@@ -35,7 +36,9 @@ from .cluster_status import Overview
 from .live_trace import Player, Recordings
 from .local_state import LISTED_MAX, confirm_state, find_deletion, read_status, summarize_leases
 from .logout import Logouts
-from .machine_state import list_rows
+from .machine_state import list_rows, read_whole_value
+from .open_calls import gather_open_calls
+from .served_keys import KeySelection, list_served, may_list_class
 
 #: The directory of the page's ES modules. They inherit the nonce of the script element that imports them.
 SCRIPTS_PATH: Final = "/ui/scripts/"
@@ -188,15 +191,44 @@ class Console:
         is_revoked = await self._logouts.revoke(token_of(metadata_of(request)) or "")
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode({"is_revoked": is_revoked}))
 
-    async def _rows(self, world: World, request: Request) -> Response:
-        """Return the ``BucketedRows`` of ``?table=MACHINE.FIELD``."""
-        machine, _, field = request.query.get("table", [""])[0].rpartition(".")
-        state = self._replica.machine
-        denial = check_machine_state(state.auth, self._identify(request), machine)
+    def _require_state_access(self, request: Request, machine: str) -> None:
+        denial = check_machine_state(self._replica.machine.auth, self._identify(request), machine)
         if denial is not None:
             raise denial
-        rows = await list_rows(state.custom.groups, machine, field)
+
+    async def _rows(self, world: World, request: Request) -> Response:
+        """Return the ``BucketedRows`` of ``?table=MACHINE.FIELD``, with the keys that match ``&find=``."""
+        table, search = _parameters(request, "table", "find")
+        machine, _, field = table.rpartition(".")
+        self._require_state_access(request, machine)
+        rows = await list_rows(self._replica.machine.custom.groups, machine, field, search)
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(rows))
+
+    async def _value(self, world: World, request: Request) -> Response:
+        """Return the ``WholeValue`` of ``?machine=&field=&key=``, without its JSON if it has ``&digest=``."""
+        machine, field, key, digest = _parameters(request, "machine", "field", "key", "digest")
+        self._require_state_access(request, machine)
+        data = read_stored_value(self._replica.machine.custom.groups, machine, field, key)
+        value = await read_whole_value(world.compute, data, digest)
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(value))
+
+    async def _served(self, world: World, request: Request) -> Response:
+        """Return the ``ServedKeys`` that ``?class=&process=&find=`` select, on the ``&page=`` from 1."""
+        service, endpoint, key_start, page = _parameters(request, "class", "process", "find", "page")
+        if not re.fullmatch("[1-9][0-9]{0,8}", page):
+            return plain_error(400, "page must be a number from 1")
+        state = self._replica.machine
+        may_list = partial(may_list_class, state.auth, self._identify(request).name)
+        served = await list_served(
+            state.store, may_list, KeySelection(service, endpoint, key_start, int(page) - 1)
+        )
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(served))
+
+    async def _open_calls(self, world: World, request: Request) -> Response:
+        """Return the ``GatheredCalls``."""
+        may_list = partial(may_list_class, self._replica.machine.auth, self._identify(request).name)
+        calls = await gather_open_calls(self._replica, self._peer_calls, may_list)
+        return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(calls))
 
     def _static_file(self, world: World, request: Request) -> Response:
         """Serve a script, or the page with a new nonce for its content security policy."""
@@ -265,12 +297,20 @@ ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("GET", "/ui/leases"): (check_user, Console._leases),
     ("GET", "/ui/rows"): (check_user, Console._rows),
     ("POST", "/ui/deletion"): (check_user, Console._deletion),  # a key may be too long for a URL
+    ("GET", "/ui/value"): (check_user, Console._value),
+    ("GET", "/ui/served"): (check_user, Console._served),
+    ("GET", "/ui/open-calls"): (check_user, Console._open_calls),
     ("POST", "/ui/logout"): (check_user, Console._log_out),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),
     ("GET", "/ui/raft/view"): (check_admin, Console._raft),
     ("GET", "/ui/raft/trace"): (check_admin, Console._raft),
 }
+
+
+def _parameters(request: Request, *names: str) -> list[str]:
+    """Return the values of query parameters; "" for an absent one."""
+    return [request.query.get(name, [""])[0] for name in names]
 
 
 def metadata_of(request: Request) -> dict[str, str]:

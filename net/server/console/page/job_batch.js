@@ -3,11 +3,12 @@
 
 import { changeInDialog } from "./actions.js";
 import { callWithLeader, RpcError } from "./api.js";
-import { button, h, note } from "./dom.js";
+import { h, note } from "./dom.js";
 import { count, plural } from "./format.js";
 import { session } from "./session.js";
 
 const LISTED_PER_REQUEST = 1000;
+const UNKNOWN_AMOUNT = "an unknown number of jobs";
 /** The view repeats its count and its search after every change, so each ends after this many requests. */
 export const SCAN_REQUESTS_MAX = 3;
 
@@ -36,7 +37,7 @@ export async function countJobs(selection, signal) {
     total += jobs.length;
     requests++;
     if (requests === SCAN_REQUESTS_MAX && !isLast) {
-      return total ? `at least ${plural(total, "job")}` : "an unknown number of jobs";
+      return total ? `at least ${plural(total, "job")}` : UNKNOWN_AMOUNT;
     }
   }
   return plural(total, "job");
@@ -77,20 +78,20 @@ async function retryJobs(selection, progress) {
   return summary;
 }
 
-/** Return the button that retries a `Selection` with a state. `amount` is a result of `countJobs`. */
-export function retryAllButton(selection, amount) {
+/** Open the dialog that retries a `Selection` with a state. Without `knownAmount`, it counts the jobs. */
+export function askToRetryAll(selection, knownAmount) {
   const { machine, field, state, group } = selection;
   const subject = `all ${state} jobs of ${group ? `the group ${JSON.stringify(group)} in ` : ""}${machine}.${field}`;
-  function confirmRetry() {
-    const progress = note();
-    changeInDialog({
-      title: `Retry ${amount}?`,
-      content: [h("p", {}, `This makes ${subject} ready now, with a new series of attempts.`), progress],
-      label: "Retry all",
-      action: `Retrying ${subject}`,
-      act: () => retryJobs(selection, progress),
-      describeResult: (summary) => summary,
-    });
-  }
-  return button("Retry all ...", confirmRetry, { id: "retry-all" });
+  const title = h("span", {}, `Retry ${knownAmount ?? "these jobs"}?`);
+  const showAmount = (amount) => title.replaceChildren(`Retry ${amount}?`);
+  if (!knownAmount) countJobs(selection, session.signal).then(showAmount, () => showAmount(UNKNOWN_AMOUNT));
+  const progress = note();
+  changeInDialog({
+    title,
+    content: [h("p", {}, `This makes ${subject} ready now, with a new series of attempts.`), progress],
+    label: "Retry all",
+    action: `Retrying ${subject}`,
+    act: () => retryJobs(selection, progress),
+    describeResult: (summary) => summary,
+  });
 }

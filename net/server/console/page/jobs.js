@@ -1,13 +1,11 @@
 // The job tables in the State machines view.
-// Its URL selects one with `&table=FIELD`, and its jobs with `&key=KEY`, `&state=STATE` or `&group=GROUP`.
 
 import { changeButton, changeInDialog } from "./actions.js";
 import { callWithLeader } from "./api.js";
-import { decodeText, encodeText, escapeBytes } from "./bytes.js";
 import { button, fact, h, note, table } from "./dom.js";
 import { count, dateAndTime, duration, hexadecimal, plural, workerName } from "./format.js";
-import { retryAllButton } from "./job_batch.js";
-import { currentRoute, linkTo } from "./route.js";
+import { askToRetryAll } from "./job_batch.js";
+import { currentChoice, linkToMachine } from "./machine_route.js";
 import { session } from "./session.js";
 
 const STATES = ["scheduled", "ready", "running", "failed"];
@@ -19,22 +17,8 @@ export const JOB_COLUMNS = ["Job", "Status", "Last error"];
 export const WORKER_COLUMNS = ["Node", "Slots", "Labels"];
 export const GROUP_COLUMNS = ["Group", "Controls", "Jobs"];
 
-/** Return the job table, state, group and key that the URL names. Each is "" if it names none. */
-export function currentJobChoice() {
-  const { parameters } = currentRoute();
-  // A link may be cut off inside a character. As "", such a group would select the jobs of all groups.
-  const text = (name) => decodeText(parameters[name] ?? "") ?? escapeBytes(parameters[name]);
-  return { field: text("table"), state: text("state"), group: text("group"), key: text("key") };
-}
-
-function linkToJobs(machine, field, { state = "", group = "", key = "" } = {}) {
-  return linkTo("machines", {
-    name: encodeText(machine),
-    table: encodeText(field),
-    state,
-    group: encodeText(group),
-    key: encodeText(key),
-  });
+function linkToJobs(machine, field, selection = {}) {
+  return linkToMachine(machine, { table: field, ...selection });
 }
 
 function unservedWarning(labels) {
@@ -57,24 +41,25 @@ function cancelledWarnings(totals, now) {
 
 /** Return the totals of a job table, with a button for each state, and a field to search for a key. */
 export function jobTableSummary(machine, field, totals, now) {
-  const choice = currentJobChoice();
+  const choice = currentChoice();
   const buttons = STATES.map((state) => {
-    const isChosen = field === choice.field && state === choice.state;
+    const isChosen = field === choice.table && state === choice.state;
     const attributes = { class: isChosen && "main", "aria-pressed": String(isChosen) };
     const choose = () => location.assign(linkToJobs(machine, field, { state }));
     return button(`${count(totals[state] ?? 0)} ${state}`, choose, attributes);
   });
   const workers = `${plural(totals.workers ?? 0, "worker")}, ${plural(totals.slots ?? 0, "slot")}`;
+  const pause = session.allowsChanges && pauseButton(machine, field, "", totals.is_paused);
   return [
-    h("div", { class: "row" }, buttons, h("a", { href: linkToJobs(machine, field) }, workers)),
-    searchForm(machine, field, session.allowsChanges && pauseButton(machine, field, "", totals.is_paused)),
+    h("div", { class: "row" }, buttons, h("a", { href: linkToJobs(machine, field) }, workers), pause),
+    searchForm(machine, field),
     totals.is_paused && h("p", { class: "alarm" }, "This job table is paused."),
     totals.unserved_labels && unservedWarning(totals.unserved_labels),
     totals.oldest_cancelled && cancelledWarnings(totals, now),
   ];
 }
 
-function searchForm(machine, field, ...more) {
+function searchForm(machine, field) {
   function onsubmit(event) {
     event.preventDefault();
     const key = event.target.elements.key.value.trim();
@@ -89,21 +74,25 @@ function searchForm(machine, field, ...more) {
     placeholder: "Key of a job",
     "aria-label": `Find a job of ${field} by its key`,
   });
-  return h(
-    "form",
-    { class: "row job-search", onsubmit },
-    input,
-    h("button", { type: "submit" }, "Find"),
-    more,
-  );
+  return h("form", { class: "row search", onsubmit }, input, h("button", { type: "submit" }, "Find"));
 }
 
 /** Return the filter, the count and the action above a list of jobs. `amount` is a result of `countJobs`. */
 export function jobListControls(selection, amount, isEmpty) {
   const { machine, field, state, group } = selection;
+  /** Select the group in the form, whether or not the user has pressed Filter. Return that selection. */
+  function applyFilter(form) {
+    const typed = form.elements.group.value;
+    if (typed !== group) location.assign(linkToJobs(machine, field, { state, group: typed }));
+    return { ...selection, group: typed };
+  }
   function onsubmit(event) {
     event.preventDefault();
-    location.assign(linkToJobs(machine, field, { state, group: event.target.elements.group.value }));
+    applyFilter(event.target);
+  }
+  function retryAll(event) {
+    const typed = applyFilter(event.target.form);
+    askToRetryAll(typed, typed.group === group ? amount : null);
   }
   const input = h("input", {
     id: `group-${group}`,
@@ -118,11 +107,11 @@ export function jobListControls(selection, amount, isEmpty) {
   const canRetry = session.allowsChanges && !isEmpty && RETRIED_STATES.includes(state);
   return h(
     "form",
-    { class: "row job-search", onsubmit },
+    { class: "row search", onsubmit },
     input,
     h("button", { type: "submit" }, "Filter"),
     h("b", { id: "job-count" }, amount),
-    canRetry && retryAllButton(selection, amount),
+    canRetry && button("Retry all ...", retryAll, { id: "retry-all", "data-action": true }),
   );
 }
 
@@ -195,7 +184,7 @@ function earliestStart(job, now) {
 }
 
 function detailsOf(machine, field, job) {
-  const groupUrl = linkToJobs(machine, field, { state: job.state, group: job.group });
+  const groupUrl = linkToJobs(machine, field, { state: job.state, group: job.group ?? "" });
   const values = { ...job, group: job.group && h("a", { href: groupUrl }, job.group) };
   const details = [plural(job.attempts ?? 0, "attempt")];
   if (job.postponements) details.push(plural(job.postponements, "postponement"));

@@ -1,14 +1,11 @@
-// User state machines: fields, jobs, timers and events, from the Inspect RPC.
-// Its URL is `#machines?name=NAME`, to which jobs.js adds parameters.
+// User state machines: fields, jobs, timers and events, from the Inspect RPC. machine_route.js has its URL.
 
-import { call, callWithLeader, INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED } from "./api.js";
-import { encodeText } from "./bytes.js";
-import { button, h, note, table } from "./dom.js";
+import { call, callWithLeader, PERMISSION_DENIED } from "./api.js";
+import { button, byId, h, note } from "./dom.js";
 import { Feed } from "./feed.js";
 import { dateAndTime, plural, size } from "./format.js";
 import { countJobs, SCAN_REQUESTS_MAX } from "./job_batch.js";
 import {
-  currentJobChoice,
   GROUP_COLUMNS,
   groupCells,
   JOB_COLUMNS,
@@ -19,10 +16,20 @@ import {
   WORKER_COLUMNS,
   workerCells,
 } from "./jobs.js";
-import { currentRoute, linkTo } from "./route.js";
+import { currentChoice, linkToMachine, linkWithChanges } from "./machine_route.js";
+import { methodsPanel } from "./methods.js";
+import { pager, panel, problemNote, tableOrNote, tableRow } from "./panel.js";
 import { refresh } from "./screen.js";
 import { session } from "./session.js";
 import { openStore, readIfChanged } from "./store.js";
+import {
+  ITEMS_PER_PAGE,
+  itemsPanel,
+  orProblem,
+  previewCell,
+  readWholeValue,
+  valuePanel,
+} from "./table_items.js";
 
 const POLL_MS = 2000;
 const PAGE_SIZE = 10;
@@ -51,37 +58,42 @@ function totalsOf(page) {
 
 function machineButton(machine, chosen) {
   function choose() {
-    location.hash = linkTo("machines", { name: encodeText(machine.name) });
+    location.hash = linkToMachine(machine.name);
   }
   const isChosen = machine === chosen;
   return button(machine.name, choose, { class: isChosen && "main", "aria-pressed": String(isChosen) });
 }
 
-function section(title, pager, content) {
-  return h(
-    "section",
-    { class: "panel machine-part", "data-part": title },
-    h("div", { class: "row between" }, h("h2", {}, title), pager),
-    content,
-  );
+function fieldCells(machine, field, now) {
+  const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
+  if (!field.is_table) return [name, previewCell(field, linkToMachine(machine, { field: field.name }))];
+  if (field.job_table) return [name, jobTableSummary(machine, field.name, field.job_table, now)];
+  const showItems = () => location.assign(linkToMachine(machine, { table: field.name }));
+  return [name, button(plural(field.item_count ?? 0, "item"), showItems)];
 }
 
-/** Return a result of `currentJobChoice`, with the pages of its jobs, workers and groups, and a count. */
-async function inspectJobTable(machine, { field, state, group, key }, read, signal) {
-  // The URL may name anything.
-  async function readOrExplain(part, selection) {
-    try {
-      return await read(part, { part: part.toUpperCase(), field, ...selection });
-    } catch (error) {
-      if (error.needsLogin || ![INVALID_ARGUMENT, NOT_FOUND].includes(error.code)) throw error;
-      return { problem: error.message };
-    }
-  }
+/** Return the table for a page that follows the token `page.after`. Rows with actions need `idOf`. */
+function listOf(title, page, columns, cellsOf, idOf) {
+  if (page.problem) return problemNote(page.problem);
+  const rows = (page[page.part] ?? []).map((row) => {
+    return tableRow(cellsOf(row), { id: idOf && `${page.part}-${idOf(row)}` });
+  });
+  // With the ID, another page or selection holds none of the previous rows.
+  const body = { id: `${title} ${page.after ?? ""}`, class: idOf && session.allowsChanges && "steady" };
+  let empty = page.after ? "No more." : "None.";
+  if (page.next) empty = "None so far. Select Next to search further.";
+  return tableOrNote(columns, rows, empty, body);
+}
+
+/** Return the pages of a job table's jobs, workers and groups that a URL selects, and a count. */
+async function inspectJobTable(machine, { table: field, state, group, key, after }, read, signal) {
+  const readPart = (part, selection) =>
+    orProblem(read(part, { part: part.toUpperCase(), field, ...selection }));
   // The member ends a page after it has skipped many jobs, even if the page is still empty.
   async function findJobs(selection) {
-    let page = await readOrExplain("jobs", selection);
+    let page = await readPart("jobs", { ...selection, after });
     for (let requests = 1; requests < SCAN_REQUESTS_MAX && page.next && !page.jobs; requests++) {
-      page = await readOrExplain("jobs", { ...selection, after: page.next });
+      page = await readPart("jobs", { ...selection, after: page.next });
     }
     return page;
   }
@@ -89,74 +101,112 @@ async function inspectJobTable(machine, { field, state, group, key }, read, sign
     if (!group) return plural(jobs.fields[0].job_table[state] ?? 0, "job");
     return await countJobs({ machine, field, state, group }, signal);
   }
-  const selection = key ? { prefix: key } : { job_state: state, job_group: group };
-  const jobs = key || state || group ? await findJobs(selection) : null;
+  let jobs = null;
+  if (key) jobs = await findJobs({ prefix: key });
+  else if (state || group) jobs = await findJobs({ job_state: state, job_group: group });
+  // Without a job of that key, list those whose keys start with it.
+  const similar = key && !jobs.jobs ? await findJobs({ search: key }) : null;
+  const isSearch = Boolean(similar?.jobs);
   return {
     field,
     state,
     group,
     key,
-    jobs,
+    after,
+    isSearch,
+    jobs: isSearch ? similar : jobs,
     amount: jobs && !jobs.problem && !key ? await amountOf(jobs) : "",
-    workers: await readOrExplain("workers"),
-    groups: await readOrExplain("groups"),
+    workers: await readPart("workers"),
+    groups: await readPart("groups"),
   };
+}
+
+/** Return the job that a result of `inspectJobTable` has selected by its whole key, or null. */
+function onlyJob({ key, after, isSearch, jobs }) {
+  return key && !after && !isSearch && !jobs.next && jobs.jobs?.length === 1 ? jobs.jobs[0] : null;
+}
+
+/** Return `{items}` or `{jobTable}` for the table that a URL names. */
+async function inspectTable(machine, choice, read, signal) {
+  const { table, find, after } = choice;
+  const { fields: [description] = [], problem } = await orProblem(read("items", { field: table, limit: 1 }));
+  if (problem || !description.is_table) return { problem: problem ?? `${machine}.${table} is not a table.` };
+  // A link to jobs must not show items instead if the table is damaged. The member then explains that.
+  if (description.job_table || choice.state || choice.group) {
+    return { jobTable: await inspectJobTable(machine, choice, read, signal) };
+  }
+  const page = await orProblem(read("items", { field: table, search: find, after, limit: ITEMS_PER_PAGE }));
+  return { items: { table, find, after, itemCount: description.item_count ?? 0, page } };
+}
+
+/** Return the field and the key of the value that a URL shows whole, or null. */
+function openedValue({ table, key, field }, { items, jobTable }) {
+  if (field) return [field, ""];
+  if (items && key) return [table, key];
+  const job = jobTable && onlyJob(jobTable);
+  return job?.item.is_cut ? [table, job.item.key] : null;
+}
+
+/** Return the ID of the part that a change of the URL has opened, or null. */
+function openedPart(before, now) {
+  const hasOpened = (name) => now[name] && now[name] !== before[name];
+  if (hasOpened("method")) return `method-${now.method}`;
+  if (hasOpened("key") || hasOpened("field")) return byId("job") ? "job" : "whole-value";
+  return hasOpened("table") ? "items" : null;
 }
 
 class MachinesView {
   /** The name of the state machine to which the other fields refer. */
   #machine = "";
-  /** The table whose items are shown; "" for none. */
-  #field = "";
-  /** The result of `currentJobChoice` to which the tokens refer. */
-  #jobChoice = null;
-  /** For each part, the tokens of the pages after the first, up to the one that is shown. */
+  /** The job table to which the tokens of workers and groups refer. */
+  #table = "";
+  /** For each part whose page is not in the URL, the tokens of the pages after the first, up to the shown one. */
   #tokens = {};
+  /** For each URL of a page of jobs that was reached with Next, the token of the page before it. */
+  #earlierJobs = new Map();
+  /** The result of `currentChoice` for the data that was drawn last. */
+  #drawnChoice = {};
 
   /** The load function of the feed. */
   async load(previous, signal) {
-    const { name } = currentRoute().parameters;
+    const choice = currentChoice();
     const { store, doubt } = await openStore(signal);
     const { machines = [] } = await call("machine/list", {}, signal);
-    const chosen = name ? machines.find((machine) => encodeText(machine.name) === name) : machines[0];
-    if (!chosen?.active_version) return { machines, chosen, doubt };
-    if (chosen.name !== this.#machine) {
-      this.#machine = chosen.name;
-      this.#field = "";
-      this.#jobChoice = null;
-      this.#tokens = { fields: [], items: [], timers: [], events: [] };
-    }
-    const jobChoice = currentJobChoice();
-    if (JSON.stringify(jobChoice) !== JSON.stringify(this.#jobChoice)) {
-      this.#jobChoice = jobChoice;
-      Object.assign(this.#tokens, { jobs: [], workers: [], groups: [] });
-      if (jobChoice.key) scrollTo(0, 0); // its panel is the first, but its link may be far below
-    }
-    const choice = [this.#machine, this.#field, jobChoice, this.#tokens];
-    const reading = await readIfChanged(store, previous?.reading, choice, () => this.#inspect(store));
+    const chosen = choice.name ? machines.find((machine) => machine.name === choice.name) : machines[0];
+    if (!chosen?.active_version) return { choice, machines, chosen, doubt };
+    if (chosen.name !== this.#machine) this.#tokens = {};
+    if (choice.table !== this.#table) Object.assign(this.#tokens, { workers: [], groups: [] });
+    this.#machine = chosen.name;
+    this.#table = choice.table;
+    const inspect = () => this.#inspect(store, choice, previous?.reading?.content?.value);
+    const reading = await readIfChanged(
+      store,
+      previous?.reading,
+      [chosen.name, choice, this.#tokens],
+      inspect,
+    );
     // Without a quorum the jobs may have ended, so their ages stop growing.
     const now = store.isCurrent ? Date.now() : previous.now;
-    return { machines, chosen, reading, now, doubt: doubt || reading.doubt };
+    return { choice, machines, chosen, reading, now, doubt: doubt || reading.doubt };
   }
 
   /** Return the current page of each part, or null if the user may not read them. */
-  async #inspect(store) {
+  async #inspect(store, choice, previousValue) {
     if (!store.isCurrent) throw new Error("reading a state machine needs a quorum");
     const machine = this.#machine;
-    const field = this.#field;
     const read = async (part, fields) => {
-      const tokens = this.#tokens[part];
+      const tokens = this.#tokens[part] ?? [];
       const message = { machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
       return { ...(await callWithLeader("machine/inspect", message, store.signal)), part, tokens };
     };
     try {
+      const fields = await read("fields", {});
+      const table = choice.table ? await inspectTable(machine, choice, read, store.signal) : {};
+      const opened = openedValue(choice, table);
       return {
-        field,
-        fields: await read("fields", {}),
-        items: field ? await read("items", { field }) : null,
-        jobTable: this.#jobChoice.field
-          ? await inspectJobTable(machine, this.#jobChoice, read, store.signal)
-          : null,
+        fields,
+        ...table,
+        value: opened && (await readWholeValue(machine, ...opened, previousValue, store.signal)),
         timers: await read("timers", { part: "TIMERS" }),
         events: await read("events", { part: "EVENTS" }),
       };
@@ -168,7 +218,15 @@ class MachinesView {
     }
   }
 
-  render({ machines, chosen, reading, now }) {
+  /** Scroll to what the user has opened, once it is drawn. Its link may be far from it. */
+  #revealOpenedPart(choice) {
+    const before = this.#drawnChoice;
+    this.#drawnChoice = choice;
+    queueMicrotask(() => byId(openedPart(before, choice))?.scrollIntoView({ block: "nearest" }));
+  }
+
+  render({ choice, machines, chosen, reading, now }) {
+    this.#revealOpenedPart(choice);
     const title = h("h1", {}, "State machines");
     if (!machines.length) {
       const flag = h("code", {}, "--machine FILE.py:CLASS");
@@ -192,95 +250,89 @@ class MachinesView {
     if (!machine.active_version) return note("Not active yet: a majority of the voters must have the class.");
     if (!pages) {
       const requirement = `read permission on the prefix machine/${machine.name}/`;
-      return h("p", { class: "alarm" }, `Permission denied: this view requires ${requirement}`);
+      // Each method has a permission of its own.
+      return [problemNote(`Permission denied: this view requires ${requirement}`), methodsPanel(machine)];
     }
-    const { field, fields, items, jobTable, timers, events } = pages;
+    const { fields, problem, items, jobTable, value, timers, events } = pages;
     const jobPanel = jobTable && this.#jobPanel(machine.name, jobTable, now);
     return [
       totalsOf(fields),
+      problem && problemNote(problem),
       jobTable?.key ? jobPanel : null,
-      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(machine.name, row, now)),
-      items && this.#panel(`Items of ${field}`, items, ["Key", "Value"], (item) => [item.key, item.value]),
+      this.#panel("Fields", fields, ["Name", "Value"], (row) => fieldCells(machine.name, row, now)),
+      value && valuePanel(machine.name, value),
+      items && itemsPanel(machine.name, items),
       jobTable?.key ? null : jobPanel,
-      jobTable && this.#workerAndGroupPanels(machine.name, jobTable),
+      jobTable ? this.#workerAndGroupPanels(machine.name, jobTable) : [null, null],
+      methodsPanel(machine),
       this.#panel("Pending timers", timers, ["Due", "Name", "Command"], timerCells),
       this.#panel("Recent events", events, ["Number", "Event"], eventCells),
     ];
   }
 
   /** Return the panel with the jobs that the URL selects; null if it selects none. */
-  #jobPanel(machine, { field, state, group, key, jobs, amount }, now) {
+  #jobPanel(machine, jobTable, now) {
+    const { field, state, group, key, after, isSearch, jobs, amount } = jobTable;
     if (!jobs) return null;
-    const filters = [state, group && `group ${JSON.stringify(group)}`].filter(Boolean);
-    const title = key ? `Job ${key} of ${field}` : `Jobs of ${field}: ${filters.join(", ")}`;
-    const found = jobs.jobs?.length ?? 0;
-    const isComplete = !jobs.problem && !jobs.next && !jobs.tokens.length;
-    if (key && isComplete && found === 0) return section(title, null, note(NO_SUCH_JOB));
-    if (key && isComplete && found === 1) {
+    const id = key ? "job" : null;
+    const job = onlyJob(jobTable);
+    if (job) {
       const report = h("div", { class: "job-report" }, jobReport(machine, field, jobs, now));
-      return section(`Job ${jobs.jobs[0].item.key} of ${field}`, null, report);
+      return panel(`Job ${job.item.key} of ${field}`, null, report, { id });
     }
-    const controls =
-      amount && jobListControls({ machine, field, state, group }, amount, isComplete && !found);
+    const filters = [state, group && `group ${JSON.stringify(group)}`].filter(Boolean);
+    let title = key ? `Job ${key} of ${field}` : `Jobs of ${field}: ${filters.join(", ")}`;
+    if (isSearch) title = `Jobs of ${field} whose keys start with ${key}`;
+    const isEmpty = !jobs.problem && !jobs.next && !after && !jobs.jobs;
+    if (key && isEmpty) return panel(title, null, note(NO_SUCH_JOB), { id });
+    const controls = amount && jobListControls({ machine, field, state, group }, amount, isEmpty);
     const cellsOf = (job) => jobCells(machine, field, job, jobs, now);
-    return this.#panel(title, jobs, JOB_COLUMNS, cellsOf, { controls, idOf: (job) => job.item.key });
+    const list = listOf(title, { ...jobs, after }, JOB_COLUMNS, cellsOf, (job) => job.item.key);
+    return panel(title, this.#jobPager(machine, after, jobs.next), [controls, list], { id });
+  }
+
+  /** Jobs can be listed in only one direction, so after a reload the way back leads to the first page. */
+  #jobPager(machine, after, next) {
+    const linkToPage = (token) => linkWithChanges(machine, { after: token });
+    const earlier = this.#earlierJobs.get(linkToPage(after));
+    const goBack = () => location.assign(linkToPage(earlier ?? ""));
+    const goOn = () => {
+      this.#earlierJobs.set(linkToPage(next), after);
+      location.assign(linkToPage(next));
+    };
+    return pager(
+      after ? goBack : null,
+      next ? goOn : null,
+      after && earlier === undefined ? "First" : "Previous",
+    );
   }
 
   #workerAndGroupPanels(machine, { field, workers, groups }) {
     const cellsOfGroup = (group) => groupCells(machine, field, group);
     return [
       this.#panel(`Workers of ${field}`, workers, WORKER_COLUMNS, workerCells),
-      this.#panel(`Paused or limited groups of ${field}`, groups, GROUP_COLUMNS, cellsOfGroup, {
-        idOf: (group) => group.name,
-      }),
+      this.#panel(
+        `Paused or limited groups of ${field}`,
+        groups,
+        GROUP_COLUMNS,
+        cellsOfGroup,
+        (group) => group.name,
+      ),
     ];
   }
 
-  #fieldCells(machine, field, now) {
-    const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
-    if (!field.is_table) return [name, field.value];
-    if (field.job_table) return [name, jobTableSummary(machine, field.name, field.job_table, now)];
-    return [name, button(plural(field.item_count ?? 0, "item"), () => this.#showItems(field.name))];
-  }
-
-  #showItems(field) {
-    this.#field = field;
-    this.#turnTo("items", []);
-  }
-
-  #turnTo(part, tokens) {
-    this.#tokens[part] = tokens;
-    refresh();
-  }
-
-  /** The buttons use `aria-disabled`, because a disabled button would lose the focus. */
-  #pager({ part, tokens, next }) {
-    if (!next && !tokens.length) return null;
-    const goBack = () => this.#turnTo(part, tokens.slice(0, -1));
-    const goOn = () => next && this.#turnTo(part, [...tokens, next]);
-    return h(
-      "div",
-      { class: "row" },
-      button("Previous", goBack, { "aria-disabled": String(!tokens.length) }),
-      button("Next", goOn, { "aria-disabled": String(!next) }),
+  /** Return a panel for a part whose page is not in the URL. */
+  #panel(title, page, columns, cellsOf, idOf) {
+    const { part, tokens = [], next } = page;
+    const turnTo = (wanted) => () => {
+      this.#tokens[part] = wanted;
+      refresh();
+    };
+    const buttons = pager(
+      tokens.length ? turnTo(tokens.slice(0, -1)) : null,
+      next ? turnTo([...tokens, next]) : null,
     );
-  }
-
-  /** `controls` precede the rows. Rows that have actions need `idOf`, which identifies each. */
-  #panel(title, page, columns, cellsOf, { controls, idOf } = {}) {
-    if (page.problem) return section(title, null, h("p", { class: "alarm" }, page.problem));
-    const rows = (page[page.part] ?? []).map((row) => {
-      const cells = cellsOf(row).map((cell) => h("td", { class: "mono" }, h("div", {}, cell)));
-      return h("tr", { id: idOf && `${page.part}-${idOf(row)}` }, cells);
-    });
-    // With the ID, another page or selection holds none of the previous rows.
-    const body = { id: `${title} ${page.tokens.length}`, class: idOf && session.allowsChanges && "steady" };
-    let empty = page.tokens.length ? "No more." : "None.";
-    if (page.next) empty = "None so far. Select Next to search further.";
-    return section(title, this.#pager(page), [
-      controls,
-      rows.length ? table(columns, rows, body) : note(empty),
-    ]);
+    return panel(title, buttons, listOf(title, { ...page, after: tokens.at(-1) }, columns, cellsOf, idOf));
   }
 }
 

@@ -11,12 +11,13 @@ import { openMembers } from "./members.js";
 import { openRaft } from "./raft.js";
 import { currentRoute, linkTo } from "./route.js";
 import { present, redraw, refresh } from "./screen.js";
+import { openServed } from "./served.js";
 import { openServices } from "./services.js";
 import { session } from "./session.js";
 import { toggleTheme } from "./theme.js";
 import { openTop } from "./top.js";
 
-/** In the order of their tabs and of the keys 1 to 7. */
+/** In the order of their tabs and of the keys 1 to 8. */
 const VIEWS = [
   { name: "members", title: "Members", open: openMembers },
   { name: "keys", title: "Keys", open: openKeys },
@@ -25,6 +26,7 @@ const VIEWS = [
   { name: "services", title: "Services", open: openServices },
   { name: "machines", title: "State machines", open: openMachines },
   { name: "top", title: "Top", open: openTop },
+  { name: "served", title: "Served", open: openServed },
 ];
 
 /** Stops the feed of the cluster's status, which belongs to one session. */

@@ -1,10 +1,12 @@
 // The nodes of a `db.spread` block and the keys that they own. client/recipes/spread/view.py has the rows.
+// The URL `#leases?spread=PREFIX&find=TEXT` shows only the keys of that block that start with the text.
 
 import { requestJson } from "./api.js";
 import { abbreviate, bytesOf, decodeText, encodeText, endOfPrefix, escapeBytes } from "./bytes.js";
 import { h, note, table } from "./dom.js";
-import { count, hexadecimal, plural } from "./format.js";
-import { linkTo, percentEncode } from "./route.js";
+import { count, hexadecimal, plural, sum } from "./format.js";
+import { currentRoute, linkTo, percentEncode } from "./route.js";
+import { searchForm } from "./search_form.js";
 
 const STATUS_KEY = /^status\/\w+\/(settled|failing|stopping)\/?(.*)$/s;
 const STATUS_LABELS = { failing: "Failing here", stopping: "Slow to stop" };
@@ -35,37 +37,64 @@ function parseClaim(kv) {
   }
 }
 
+/** Return the bytes for which the URL searches in a block; "" for none. */
+function searchIn(prefix) {
+  const { spread, find = "" } = currentRoute().parameters;
+  return spread === prefix ? find : "";
+}
+
+/** Return a block whose owners list only the keys that start with its `find`. */
+function withMatchingKeys(block) {
+  const narrow = (owner) => ({ ...owner, keys: owner.keys.filter((key) => key.startsWith(block.find)) });
+  const nodes = block.nodes.map(narrow);
+  const unowned = narrow(block.unowned);
+  const matchCount = sum([unowned, ...nodes].map((owner) => owner.keys.length));
+  return { ...block, nodes, unowned, matchCount };
+}
+
 /** Return a block of a table with its rows instead of their buckets, or with the reason why they are unknown. */
 async function withRows(store, block, tableName) {
   const name = abbreviate(tableName, LABEL_BYTES);
+  const query = `table=${percentEncode(tableName)}&find=${percentEncode(block.find)}`;
   let response;
   try {
-    response = await requestJson(`/ui/rows?table=${percentEncode(tableName)}`, { signal: store.signal });
+    response = await requestJson(`/ui/rows?${query}`, { signal: store.signal });
   } catch (error) {
     if (error.needsLogin || !error.isDefinite) throw error;
     return { ...block, unit: "bucket", caption: `The rows of ${name} are unknown: ${error.message}.` };
   }
-  const { rows, row_count: total } = response;
+  const { counts, rows, match_count: matchCount, search_problem: searchProblem } = response;
   const rowsByBucket = Map.groupBy(rows, ([_key, bucket]) => bucket);
   const rowsOf = (bucket) => (rowsByBucket.get(bucket) ?? []).map(([key]) => encodeText(key));
-  const inOrder = (buckets) => buckets.flatMap(rowsOf).sort(ROW_ORDER.compare);
-  // A bucket without a listed row may have later ones, so a warning about it remains.
-  function remarksOnRows(remark) {
-    const keys = rowsOf(remark.key);
-    if (!keys.length && remark.kind !== "moved") return [remark];
-    return keys.map((key) => ({ ...remark, key }));
+  // A warning about a bucket without rows remains, with the name of that bucket.
+  function remarkOnRows(remark) {
+    const [bucket] = remark.keys;
+    if (counts[bucket]) return [{ ...remark, keys: rowsOf(bucket), share: counts[bucket] }];
+    return remark.kind === "moved" ? [] : [remark];
   }
-  const nodes = block.nodes.map((node) => {
-    return { ...node, keys: inOrder(node.keys), remarks: node.remarks.flatMap(remarksOnRows) };
+  const ownerOfRows = (owner) => ({
+    ...owner,
+    keys: owner.keys.flatMap(rowsOf).sort(ROW_ORDER.compare),
+    share: sum(owner.keys.map((bucket) => counts[bucket] ?? 0)),
+    remarks: owner.remarks.flatMap(remarkOnRows),
   });
-  const part = total > rows.length ? ` Only the first ${count(rows.length)} are shown and counted here.` : "";
-  const caption = `The table ${name} has ${plural(total, "row")}.${part}`;
-  return { ...block, nodes, unowned: inOrder(block.unowned), unit: "row", caption };
+  const part =
+    matchCount > rows.length ? ` The shares count all, but only ${count(rows.length)} are named.` : "";
+  return {
+    ...block,
+    nodes: block.nodes.map(ownerOfRows),
+    unowned: ownerOfRows(block.unowned),
+    unit: "row",
+    caption: `The table ${name} has ${plural(sum(Object.values(counts)), "row")}.${part}`,
+    matchCount,
+    searchProblem,
+  };
 }
 
 /**
- * Return `{prefix, nodes, unowned, unit, caption}`, or `{prefix, problem}`. `unit` names what the keys are.
- * A node is `{lease, name, keys, isSettled, remarks}`, and a remark is `{kind, text, key}`.
+ * Return `{prefix, find, nodes, unowned, unit, caption, matchCount}`, or `{prefix, problem}`. `unit` names what
+ * the keys are. A node is `{lease, name, isSettled, share, keys, remarks}`, and `unowned` has the last three.
+ * A remark is `{kind, text, share, keys}`. Each `share` counts all keys, even if `keys` has only some.
  */
 export async function readSpread(store, prefix) {
   if (!store.coversPrefix(prefix)) return { prefix, problem: "you may not read all of the block's keys" };
@@ -76,7 +105,7 @@ export async function readSpread(store, prefix) {
   const statusRows = await read(`${prefix}status/`, KEYS_MAX);
   const listings = nodeRows.kvs.map(parseListing).filter((listing) => listing?.lease);
   const listedKeys = new Set(listings.flatMap((listing) => listing.listedKeys));
-  if (nodeRows.count > NODES_MAX || ownerRows.count > KEYS_MAX || listedKeys.size > KEYS_MAX) {
+  if (nodeRows.count > NODES_MAX || Math.max(ownerRows.count, statusRows.count, listedKeys.size) > KEYS_MAX) {
     return { prefix, problem: `the block has more than ${NODES_MAX} nodes or ${count(KEYS_MAX)} keys` };
   }
   const nodes = new Map(listings.map(({ lease, name }) => [lease, { lease, name, keys: [], remarks: [] }]));
@@ -87,52 +116,76 @@ export async function readSpread(store, prefix) {
     // A node without a listing keeps each claim until its task has ended.
     if (!nodes.has(lease)) nodes.set(lease, { lease, name: `${name} (leaving)`, keys: [], remarks: [] });
     nodes.get(lease).keys.push(keyOf(claim));
-    if (move) nodes.get(lease).remarks.push({ kind: "moved", text: move, key: keyOf(claim) });
+    if (move) nodes.get(lease).remarks.push({ kind: "moved", text: move, share: 1, keys: [keyOf(claim)] });
   }
   for (const row of statusRows.kvs.filter((kv) => nodes.has(kv.lease))) {
     const node = nodes.get(row.lease);
     const [, kind, key] = STATUS_KEY.exec(bytesOf(row.key).slice(prefix.length)) ?? [];
+    const text = `${STATUS_LABELS[kind]}: ${bytesOf(row.value)}`;
     if (kind === "settled") node.isSettled = true;
-    else if (kind) node.remarks.push({ kind, text: `${STATUS_LABELS[kind]}: ${bytesOf(row.value)}`, key });
+    else if (kind) node.remarks.push({ kind, text, share: 1, keys: [key] });
   }
-  const unowned = [...listedKeys.difference(new Set(claims.map(keyOf)))].sort();
-  const sortedNodes = [...nodes.values()].sort((a, b) => a.name.localeCompare(b.name));
-  const block = { prefix, nodes: sortedNodes, unowned, unit: "key" };
+  const unownedKeys = [...listedKeys.difference(new Set(claims.map(keyOf)))].sort();
+  const withShare = (owner) => ({ ...owner, share: owner.keys.length });
+  const block = {
+    prefix,
+    find: searchIn(prefix),
+    nodes: [...nodes.values()].map(withShare).sort((a, b) => a.name.localeCompare(b.name)),
+    unowned: withShare({ keys: unownedKeys, remarks: [] }),
+    unit: "key",
+  };
   // During a deployment, the nodes may name different tables. Then only the buckets are certain.
   const tables = new Set(listings.map((listing) => listing.table).filter(Boolean));
-  return tables.size === 1 ? withRows(store, block, ...tables) : block;
+  return tables.size === 1 ? withRows(store, block, ...tables) : withMatchingKeys(block);
 }
 
 /** Return one line for each distinct remark, with its first keys. */
-function remarkLines(remarks) {
+function remarkLines(remarks, unit) {
   return [...Map.groupBy(remarks, (remark) => remark.text)].map(([text, group]) => {
-    const keys = group.slice(0, NAMED_KEYS_MAX).map(({ key }) => abbreviate(key, LABEL_BYTES));
-    if (group.length > keys.length) keys.push(`and ${count(group.length - keys.length)} more`);
+    const named = group.flatMap((remark) => remark.keys).slice(0, NAMED_KEYS_MAX);
+    const keys = named.map((key) => abbreviate(key, LABEL_BYTES));
+    const rest = sum(group.map((remark) => remark.share)) - named.length;
+    if (rest) keys.push(named.length ? `and ${count(rest)} more` : plural(rest, unit));
     const line = `${abbreviate(text, LABEL_BYTES)} \u2014 ${keys.join(", ")}`;
     return group[0].kind === "moved" ? note(line) : h("div", { class: "warn" }, line);
   });
 }
 
-function ownerRow(owner, keys, unit, remarks = []) {
+function ownerRow(title, { share, keys, remarks }, unit) {
   const badges = keys.map((key) => h("span", { class: "badge" }, abbreviate(key, LABEL_BYTES)));
   const cells = [
-    owner,
-    plural(keys.length, unit),
-    [h("div", { class: "row" }, badges), remarkLines(remarks)],
+    title,
+    plural(share, unit),
+    [h("div", { class: "row" }, badges), remarkLines(remarks, unit)],
   ];
   return h("tr", {}, ...cells.map((cell) => h("td", {}, cell)));
 }
 
+/** Return the form that finds the owner of a key. It is absent if only the buckets of a table are known. */
+function ownerSearch({ prefix, find, unit, matchCount, searchProblem }) {
+  if (matchCount === undefined) return null;
+  const search = {
+    id: `find-owner-${escapeBytes(prefix)}`,
+    text: decodeText(searchIn(prefix)) ?? "",
+    placeholder: "Key or prefix",
+    label: `Find the owner of a ${unit} by its key, or by the start of that`,
+    linkFor: (text) => linkTo("leases", { spread: text && prefix, find: encodeText(text) }),
+  };
+  const matches = `${plural(matchCount, unit)} found for ${abbreviate(find, LABEL_BYTES)}`;
+  return searchForm(search, find && h("p", { class: searchProblem && "bad" }, searchProblem || matches));
+}
+
 /** Return the panel for a result of `readSpread`. */
-export function spreadPanel({ prefix, problem, nodes, unowned, unit, caption }) {
+export function spreadPanel(block) {
+  const { prefix, problem, nodes, unowned, unit, caption } = block;
   const attributes = { class: "panel spread", "data-spread": escapeBytes(prefix) };
   const title = h("h2", {}, h("a", { href: linkTo("keys", { prefix }) }, abbreviate(prefix, LABEL_BYTES)));
   if (problem) return h("section", attributes, title, note(`The owners are unknown: ${problem}.`));
-  const rows = nodes.map(({ lease, name, keys, isSettled, remarks }) => {
-    const details = note(`lease ${hexadecimal(lease)}${isSettled ? ", settled" : ""}`);
-    return ownerRow([h("b", {}, abbreviate(name, LABEL_BYTES)), details], keys, unit, remarks);
+  const rows = nodes.map((node) => {
+    const details = note(`lease ${hexadecimal(node.lease)}${node.isSettled ? ", settled" : ""}`);
+    return ownerRow([h("b", {}, abbreviate(node.name, LABEL_BYTES)), details], node, unit);
   });
-  const unownedRow = unowned.length > 0 && ownerRow(h("b", { class: "warn" }, "No owner"), unowned, unit);
+  const unownedRow = unowned.share > 0 && ownerRow(h("b", { class: "warn" }, "No owner"), unowned, unit);
   const owners = table(["Node", "Share", "Keys"], [unownedRow, rows]);
-  return h("section", attributes, title, caption && note(caption), owners);
+  return h("section", attributes, title, caption && note(caption), ownerSearch(block), owners);
 }

@@ -472,8 +472,11 @@ _CURSOR = read("Machines/TableKeys", _STOCK, lambda response: response.cursor)
 _ROWS = {"with_values": True, "start": b"\0", "stop": b"\xff", "max_bytes": 1000}
 STATE = [
     Row("Machines/List", {}, USERS, SECRET, only_to=NOBODY),
-    Row("GET /ui/rows?table=shop.stock", b"", READS_WHOLE, b"row_count"),
-    Row("GET /ui/rows?table=vault.stock", b"", ROOT, b"row_count"),
+    Row("GET /ui/rows?table=shop.stock", b"", READS_WHOLE, b"counts"),
+    Row("GET /ui/rows?table=vault.stock", b"", ROOT, b"counts"),
+    Row("GET /ui/rows?table=shop.stock&find=s", b"", READS_WHOLE, b"counts"),
+    Row("GET /ui/value?machine=shop&field=stock&key=secret", b"", READS_WHOLE, b"digest"),
+    Row("GET /ui/value?machine=vault&field=stock&key=secret", b"", ROOT, b"digest"),
     Row("Machines/Events", _SHOP, READS_PART, SECRET),
     Row("Machines/Events", _VAULT, ROOT, SECRET),
     Row("Machines/Events", _SHOP | {"only_last": True}, READS_PART),
@@ -540,6 +543,7 @@ async def _own_id(server: Any) -> bytes:
     return b"%x" % await _SELF(server)
 
 
+_SERVED_KEY = {"key": b"tercet/serve/Room/secret/0000000000000001-1", "lease": EMPTY_LEASE}
 CONSOLE = [
     *(Row(f"GET {path}", b"", ANYONE) for path in _STATIC),
     Row("GET /ui/cluster", b"", USERS, b"n1"),
@@ -550,6 +554,9 @@ CONSOLE = [
     Row("GET /ui/leases?limit=9", b"", USERS, b'"id":"%d"' % EMPTY_LEASE, only_to=ROOT),
     Row("GET /ui/leases?limit=9", b"", USERS, b'"ay9h","is_revocable":true', only_to=EDITS_WHOLE),
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
+    # tests/e2e/test_console_served.py has a user that may read only one class, and the open calls.
+    Row("GET /ui/served?page=1", b"", USERS, SECRET, only_to=ROOT, before=[("KV/Put", _SERVED_KEY)]),
+    Row("GET /ui/open-calls", b"", USERS, b"silent_members"),
     Row("POST /ui/lead", _own_id, ROOT),
     Row("GET /ui/raft/trace", b"", ROOT),
     *(Row(f"GET /ui/raft/{name}", b"", ROOT, fails_later="no trace player") for name in ("page", "view")),
@@ -664,7 +671,7 @@ NO_FURTHER_ACCESS = {
     "Calls": "version converted_at types_digest types",
     "EventsRequest": "types version",
     # These select from a state that is authorized as a whole, or from the caller's own session.
-    "InspectRequest": "limit after prefix job_state job_group",
+    "InspectRequest": "limit after prefix search job_state job_group",
     "TableCursor": "feed position next_key format",
     "AttemptsRequest": "tokens cancelled",
     "Session": "first_pending",
