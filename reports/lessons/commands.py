@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+from itertools import chain, count
 from pathlib import Path
 from typing import Final, NoReturn
 
 import click
+from msgspec.structs import replace
 
 from tercet.core.trace import Trace
 from tercet.reports.i18n import LANGUAGES
@@ -18,12 +20,14 @@ from tercet.sim.common.output_files import EXPORT, OutputFile
 from .causes import check_causes
 from .lesson import Lesson, course, in_language, load_lesson
 from .localized_help import LocalizedGroup, terminal_language
-from .rule_plays import named_rule_play, rule_index, rule_traces
+from .rule_plays import named_rule_play, rule_index, rule_play_names, rule_traces
 from .runner import LessonRun, play_lesson, play_view
 from .text import paragraphs
 from .yaml_nodes import BadLesson
 
 TITLE: Final = {"en": "Learn Raft by running it", "zh": "在运行中学习 Raft"}
+#: The name of the list of rules in a page's URL.
+_RULE_INDEX: Final = "rules"
 
 _names = click.argument("names", nargs=-1, metavar="[LESSON]...")
 
@@ -143,10 +147,22 @@ def export_command(
 
 
 def _select_plays(names: tuple[str, ...]) -> list[tuple[Play, Trace]]:
-    """Run the named lessons and runs of rules, or the whole course if ``names`` is empty."""
+    """Run the named lessons and runs of rules, or the whole course if ``names`` is empty.
+
+    A page finds a play by its name. So a lesson from a file gets a suffix if its name is taken.
+    """
     if not names:
         return [_play_of(selected) for selected in _select_lessons(())]
-    return [named_rule_play(name) or _play_of(*_select_lessons((name,))) for name in names]
+    sources = [named_rule_play(name) or _select_lessons((name,))[0] for name in names]
+    taken = {_RULE_INDEX, *rule_play_names(), *(source.name for source in course() if source in sources)}
+    plays = []
+    for source in sources:
+        if isinstance(source, Lesson) and source not in course():
+            candidates = chain([source.name], (f"{source.name}-{number}" for number in count(2)))
+            source = replace(source, name=next(name for name in candidates if name not in taken))
+            taken.add(source.name)
+        plays.append(_play_of(source) if isinstance(source, Lesson) else source)
+    return plays
 
 
 def _play_of(selected: Lesson) -> tuple[Play, Trace]:

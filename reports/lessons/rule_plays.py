@@ -77,6 +77,11 @@ def named_rule_play(play_name: str) -> RulePlay | None:
     return None
 
 
+def rule_play_names() -> set[str]:
+    """Return the names of the plays of ``rule_index``."""
+    return {rule.play_name(is_enabled=is_enabled) for rule in catalog().rules for is_enabled in (False, True)}
+
+
 def rule_index() -> RuleIndex:
     """Return the player's list of rules, with all their plays."""
     groups = [RuleGroupView(group.title, tuple(map(_rule_view, group.rules))) for group in catalog().groups]

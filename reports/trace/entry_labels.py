@@ -44,7 +44,7 @@ def short_name(node: int, name: Callable[[int], str]) -> str:
 
 def proposal_label(data: bytes) -> str:
     """Return the label of a proposal: its text if printable, else its command and key, else its size."""
-    if data.isascii() and data.decode().isprintable():
+    if _is_text(data):
         return _short(data)
     if len(data) >= _COMMAND_HEADER.size:
         try:
@@ -100,8 +100,11 @@ def _writes_label(writes: Writes) -> str:
     return f"write {', '.join(fields)}" if fields else "state machine"
 
 
+def _is_text(data: bytes) -> bool:
+    return data.decode(errors="surrogateescape").isprintable()
+
+
 def _short(data: bytes, max_chars: int = 12) -> str:
     """Return data as text, or in hex if it is not printable, cut to ``max_chars``."""
-    text = data.decode(errors="replace")
-    text = text if text.isprintable() else data.hex()
+    text = data.decode() if _is_text(data) else data.hex()
     return text if len(text) <= max_chars else text[: max_chars - 1] + "…"

@@ -35,7 +35,7 @@ export function parseAddress(fragment) {
 /** Return null for a text with an incomplete escape sequence. */
 function decode(text) {
   try {
-    return decodeURI(text);
+    return decodeURIComponent(text);
   } catch {
     return null;
   }
@@ -44,6 +44,12 @@ function decode(text) {
 function parseTurn(text) {
   const match = TURN.exec(text);
   return match && { at: Number(match[1]), do: match[2].split(",") };
+}
+
+/** @param {Address} address */
+export function fragmentOf({ name, position, turns }) {
+  const chain = turns.map((turn) => `${turn.at}:${turn.do.join(",")}`).join(";");
+  return ["#", name && `${encodeURIComponent(name)}/`, position, chain && `?${encodeURI(chain)}`].join("");
 }
 
 /** Keep the current address in the browser's history, so that Back returns to it from the next one. */
@@ -57,10 +63,8 @@ export function keepAddress() {
  * @param {Address} address
  * @param {number | null} origin For a branch: the position in the original run at which the user left it.
  */
-export function storeAddress({ name, position, turns }, origin = null) {
-  const chain = turns.map((turn) => `${turn.at}:${turn.do.join(",")}`).join(";");
-  const parts = [name && `${name}/`, position, chain && `?${chain}`];
-  const fragment = `#${encodeURI(parts.join(""))}`;
+export function storeAddress(address, origin = null) {
+  const fragment = fragmentOf(address);
   if (startsEntry) {
     startsEntry = false;
     history.pushState(origin, "", fragment);

@@ -84,13 +84,15 @@ function loadWorker() {
   return loading;
 }
 
-function loadScript(address) {
+/** `file` is a path, not a URL: it may contain `#`, `?` or `%`. */
+function loadScript(file) {
   return new Promise((resolve, reject) => {
     const message = translate([
       "What-if branches need the file {0} in the same directory as this page.",
-      address,
+      file,
     ]);
-    const script = element(document.head, "script", { src: address });
+    const src = file.split("/").map(encodeURIComponent).join("/");
+    const script = element(document.head, "script", { src });
     script.addEventListener("load", resolve);
     script.addEventListener("error", () => reject(new Error(message)));
   });

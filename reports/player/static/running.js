@@ -1,5 +1,6 @@
 /** The running cluster above the list of lessons. `running.py` computes each of its frames. */
 
+import { fragmentOf } from "./address.js";
 import { Board } from "./board.js";
 import { askCore, preloadCore, waitingText } from "./core.js";
 import { byId, element, prefersReducedMotion } from "./dom.js";
@@ -83,7 +84,7 @@ export class RunningCluster {
     byId("running-back").addEventListener("click", () => this.jumpTo(this.cursor - LATENCY_TICKS));
     byId("running-forward").addEventListener("click", () => this.stepForward());
     byId("running-scrub").addEventListener("input", (event) => this.jumpTo(Number(event.target.value)));
-    byId("first-lesson").href = `#${page.plays[0].name}/1`;
+    byId("first-lesson").href = fragmentOf({ name: page.plays[0].name, position: 1, turns: [] });
   }
 
   get frame() {

@@ -38,6 +38,9 @@ const KEYS_WITH_SHIFT = {
   ArrowLeft: (player) => player.jumpTo(player.cursor - LONG_JUMP),
 };
 
+/** The keys that a focused menu keeps. The others still move the cursor after the user has chosen a speed. */
+const MENU_KEY = /^(ArrowUp|ArrowDown|Enter| |\d)$/;
+
 /** @param {Steppable} player */
 export function connectTransport(player) {
   for (const [id, action] of Object.entries(BUTTONS)) {
@@ -54,6 +57,7 @@ export function transportAction({ key, shiftKey }) {
 /** Return whether a key belongs to the browser, a dialog or the focused control. */
 export function isForeignKey({ key, target, ctrlKey, metaKey, altKey }) {
   const pressesButton = target.matches?.("button, [type=checkbox]") && (key === " " || key === "Enter");
+  const usesMenu = target.tagName === "SELECT" && MENU_KEY.test(key);
   const hasDialog = document.querySelector("dialog[open]") !== null;
-  return ctrlKey || metaKey || altKey || pressesButton || target.tagName === "SELECT" || hasDialog;
+  return ctrlKey || metaKey || altKey || pressesButton || usesMenu || hasDialog;
 }

@@ -177,3 +177,12 @@ def test_player_without_a_core_offers_no_branch_and_passes_on_escape(
     page.wait("document.activeElement.matches('iframe')")
     page.press("Escape")
     page.wait("window.message === 'close-player'")
+
+
+@pytest.mark.parametrize("key", ["PageDown", "ArrowRight"])
+def test_key_moves_to_the_next_stop_while_the_speed_menu_has_the_focus(page: Browser, key: str) -> None:
+    page.evaluate("tercet.go('#old-terms/1'); document.getElementById('speed').focus()")
+    page.press(key)
+    assert text_of(page, "#position") == "2 / 14"
+    assert page.evaluate("document.getElementById('speed').value") == "1"
+    page.evaluate("document.getElementById('speed').blur()")
