@@ -33,8 +33,8 @@ markdown_extensions:
 
 plugins:
   - search:
-      # Split at punctuation, but not within `db.work`. Drop `tercet.` and the endings of words, so that "retries" finds "retry".
-      separator: '[\s\-,:;!?=\[\](){}"`/@|<>]+|\btercet\.|(?<!\bdb)\.(?!\d)|(?<=[a-z]{3})(?:i?e[ds]|ing|[ey]|(?<!s)s)\b'
+      # Split at punctuation, but not within `db.work` or `world.host`. Drop `tercet.` and the endings of words, so that "retries" finds "retry".
+      separator: '[\s\-,:;!?=\[\](){}"`/@|<>]+|\btercet\.|(?<!\bdb)(?<!\bworld)\.(?!\d)|(?<=[a-z]{3})(?:i?e[ds]|ing|[ey]|(?<!s)s)\b'
       fields: {title: {boost: 5}}
   - mkdocstrings:
       handlers:

@@ -9,6 +9,7 @@ copy every linked file into the site and rewrite the links. A link to a missing 
 from __future__ import annotations
 
 import inspect
+import json
 import posixpath
 import re
 import subprocess
@@ -148,6 +149,20 @@ def on_post_page(html: str, page: Page, **_: object) -> str:
     return (
         html.replace('<html lang="en"', '<html lang="zh"', 1) if page.file.src_uri.startswith("zh/") else html
     )
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Title each method in the search index as the guides write it, so that "db.mirror" finds it."""
+    file = Path(config.site_dir, "search", "search_index.json")
+    index = json.loads(file.read_text(encoding="utf-8"))
+    variables = {owner: variable for variable, owners in _VARIABLES.items() for owner in owners}
+    for section in index["docs"]:
+        if member := re.search(r"#tercet\.([A-Z]\w+)\.(\w+)$", section["location"]):
+            owner, name = member.groups()
+            section["title"] = (
+                f"{variables[owner]}.{name} ({owner})" if owner in variables else f"{owner}.{name}"
+            )
+    file.write_text(json.dumps(index), encoding="utf-8")
 
 
 def on_page_content(html: str, page: Page, **_: object) -> str:

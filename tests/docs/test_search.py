@@ -84,3 +84,13 @@ def search(page: Browser, query: str) -> list[str]:
 @pytest.mark.parametrize(("name", "query"), [(name, query) for name in QUERIES for query in QUERIES[name]])
 def test_query_finds_its_page(page: Browser, name: str, query: str) -> None:
     assert f"/{name}.html" in search(page, query)[:3]
+
+
+@pytest.mark.parametrize("entry", ["db.mirror", "db.work", "db.spread", "db.serve", "db.put", "world.host"])
+def test_name_of_a_method_also_finds_its_reference(page: Browser, entry: str) -> None:
+    owner, name = entry.split(".")
+    owner = {"db": "Client", "world": "SimulatedWorld"}[owner]
+    search(page, entry)
+    links = """[...document.querySelectorAll('.md-search-result__item')].slice(0, 5)
+        .flatMap(item => [...item.querySelectorAll(':scope > a')].map(link => link.hash))"""
+    assert f"#tercet.{owner}.{name}" in page.evaluate(links)
