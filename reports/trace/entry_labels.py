@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from tercet.core.raft import ChangeKind, ConfChange, Entry, EntryKind, decode_conf_change
+from tercet.sim.common.characters import is_text, printable
 
 if TYPE_CHECKING:
     from tercet.core.machine_rows import Writes
@@ -101,7 +102,8 @@ def _writes_label(writes: Writes) -> str:
 
 
 def _is_text(data: bytes) -> bool:
-    return data.decode(errors="surrogateescape").isprintable()
+    text = data.decode(errors="surrogateescape")
+    return is_text(text) and printable(text) == text
 
 
 def _short(data: bytes, max_chars: int = 12) -> str:

@@ -74,6 +74,7 @@ def load(page, address):
     [
         ("颜色=红".encode(), "颜色=红"),
         ("ключ=очень длинный".encode(), "ключ=очень …"),
+        ("a=👩\u200d💻".encode(), "a=👩\u200d💻"),
         ("颜色".encode("gbk"), "4 bytes"),
         ("a\u202eb".encode(), "5 bytes"),
     ],
