@@ -141,10 +141,10 @@ def test_figures_match_the_rows_of_the_manual() -> None:
     def cell(page: str, label: str, column: int) -> float:
         return float(table_row(page, label)[column].replace(",", ""))
 
-    killed, frozen = (cell("performance.md", f"Leader {fault}", 1) / 1000 for fault in ("killed", "frozen"))
+    killed, frozen = (cell("performance.md", f"Leader {fault}", 1) for fault in ("killed", "frozen"))
     claims = [
         f"three members reach {cell('performance.md', '**Geometric mean**', 2):.2f} times etcd's throughput",
-        f"resume {killed:.1f} s after the leader is killed, or {frozen:.1f} s after it freezes",
+        f"resume {killed:,.0f} ms after the leader is killed, or {frozen:,.0f} ms after it freezes",
         f"all {cell('reference/etcd-differences.md', 'Kubernetes 1.38', 1):.0f} Kubernetes storage tests",
         f"opens {len(course())} lessons",
     ]

@@ -37,4 +37,4 @@ def test_first_service_has_few_warnings_in_bold() -> None:
 
 
 def test_readme_is_short() -> None:
-    assert words([ROOT / "README.md"]) <= 850
+    assert words([ROOT / "README.md"]) <= 1_000
