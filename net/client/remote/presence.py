@@ -25,11 +25,28 @@ def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str
 
     Args:
         kind: The class whose instances are served, or the name of the class that declares its remote methods.
-            Nothing can check a name, and a wrong one leaves the table empty.
+            A name avoids a circular import. Nothing can check it, and a wrong one leaves the table empty.
         on_change: The name of a command that takes a key. It runs like a timer after that key has come, gone,
             or got another token. One run may cover several changes, so the command must read the table.
             None: no command runs.
         formerly: The previous name of the field, as in ``tercet.field``.
+
+    Restores and compactions:
+        After a restore, or an import or a renaming of the state machine, the leader compares the whole table
+        with the served keys, and runs ``on_change`` for each difference. Commands see a partly updated table
+        meanwhile.
+
+        The leader also does so if a compaction discards changes of served keys before it has read them.
+        ``on_change`` then misses a key that has both appeared and disappeared in the discarded changes.
+
+    Releases:
+        If a release adds the field or names another class, the leader compares the whole table too.
+
+        If a release removes the field, or makes it an ordinary one, its rows are deleted, and ``on_change``
+        does not run.
+
+        To make an ordinary field a presence table, raise the version and write an ``upgrade``. The upgrade
+        deletes the old rows, which ``former_value`` returns.
 
     Example::
 
