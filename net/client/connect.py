@@ -56,6 +56,8 @@ def connect(
         first member, and the call takes the first response. If that member responds before another one has
         accepted a connection, the client returns to it.
 
+        If all members are slow or have no quorum, the client keeps its endpoint.
+
         Waiting calls share one connection attempt and one login. The pause between attempts grows from 50 ms
         to 0.5 s.
 
