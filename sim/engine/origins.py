@@ -65,6 +65,7 @@ _REAL_DISK_USERS: Final = (
     "tercet.net.tls.load_pem.",
     "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
 )
+_RELAYING: Final = ("tercet.net.connections.pipes.", "tercet.net.client.bridges.asyncio_loop.")
 _FILE_STAND_INS: Final = (
     "tercet.sim.host_os.fs.",
     "tercet.sim.host_os.io.descriptors.",
@@ -157,6 +158,11 @@ def is_standard_library(module: object) -> bool:
 def is_tercet(module: object) -> bool:
     """Return whether a module is part of Tercet, including the simulator."""
     return f"{module}.".startswith(_TERCET)
+
+
+def is_relaying(module: object) -> bool:
+    """Return whether a module writes to the links of calls between processes."""
+    return f"{module}.".startswith(_RELAYING)
 
 
 def is_library(module: object) -> bool:

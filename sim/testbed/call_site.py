@@ -8,22 +8,21 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Final
 
-from ..engine.origins import LAUNCHER_FUNCTIONS, is_library
+from ..engine.origins import LAUNCHER_FUNCTIONS, is_library, is_relaying
 from ..recording.timeline import SourceLine
 from .own_code import is_own, own_frame, source_line
 
 _CALLERS_MAX: Final = 4
 #: A driver alone can have dozens of frames between the line that makes a request and the send.
 _STACK_FRAMES_MAX: Final = 100
-#: These write to the links of calls between processes. A send is at most this many frames below them.
-_RELAYING_MODULES: Final = ("tercet.net.connections.pipes", "tercet.net.client.bridges.asyncio_loop")
+#: A send is at most this many frames below the code that relays a call between processes.
 _RELAYING_FRAMES_MAX: Final = 16
 
 
 def is_relayed_send() -> bool:
     """Return whether the current send carries calls between processes. Its bytes may be encrypted."""
     frames = islice(walk_stack(sys._getframe(1)), _RELAYING_FRAMES_MAX)
-    return any(frame.f_globals.get("__name__") in _RELAYING_MODULES for frame, _ in frames)
+    return any(is_relaying(frame.f_globals.get("__name__")) for frame, _ in frames)
 
 
 def _callers(limit: int = _CALLERS_MAX) -> list[FrameType]:

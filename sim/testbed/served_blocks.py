@@ -36,7 +36,7 @@ def report_served_blocks(on_serve: Callable[[], None]) -> Iterator[None]:
         if running_host() is None:  # a fixture's thread is not part of the run
             return inner
         on_serve()
-        return _Block(inner, service_of(type(target)), remote._own_key if key is None else key)
+        return _Block(inner, service_of(type(target)), remote.own_key if key is None else key)
 
     with wrapped(Remote, "serve", serve), wrapped(Registration, "lose", _lose):
         yield

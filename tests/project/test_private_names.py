@@ -35,6 +35,7 @@ WHITE_BOX = (
     "tercet.sim.faults.slow_work",  # it delays single steps of a member
     "tercet.sim.story.decisions.",  # they describe the inner state of members and clients in a report
     "tercet.sim.testbed.local_calls",  # it delays a request in the tasks of its client
+    "tercet.sim.testbed.remote_calls",  # it describes the items that a stream has received in a report
 )
 #: These belong to Python or a dependency, although a package of Tercet has the same name.
 FOREIGN_NAMES = {"_fields", "_replace"}  # of named tuples

@@ -60,6 +60,7 @@ class Remote:
 
     Attributes:
         sides: By their loops.
+        own_key: The key under which the process serves if it names none.
     """
 
     def __init__(self, client: RpcClient, member_name: str) -> None:
@@ -70,7 +71,7 @@ class Remote:
         self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of the sides that have ended
         # Two containers on one host can have the same name and process ID.
         suffix = client.world.rng.stream("secret/endpoint").getrandbits(32)
-        self._own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
+        self.own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
         client.metrics.sources.append(self._samples)
 
     def open_side(self, name: Hashable, loop: Loop) -> Side:
@@ -109,7 +110,7 @@ class Remote:
         for method in remote_methods(instance.kind).values():
             if method.takes_held:
                 raise TypeError(f"{method} takes `held`, so its instance must be served with a key")
-        instance.key = self._own_key
+        instance.key = self.own_key
         return self._serve_process(side, instance, ttl, grace)
 
     def _address(self, side: Side, instance: Instance) -> Address:
