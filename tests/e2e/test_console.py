@@ -179,7 +179,7 @@ def test_write_controls_appear_only_after_allowing_changes(cluster: Cluster, pag
     page.evaluate("document.querySelector('dialog input').focus()")
     page.type("doomed")
     page.press("Enter")
-    page.wait(f"{TEXT}.includes('Key not found')")
+    page.wait(f"{TEXT}.includes('This key was deleted')")
 
 
 def test_console_endpoints_reject_cross_origin_requests(cluster: Cluster) -> None:
