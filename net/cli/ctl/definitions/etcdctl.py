@@ -357,7 +357,9 @@ _COPIES: Final = (
                 "A learner of etcd cannot confirm that it is current, so choose a voter there. The command\n"
                 "fails on a member that a CORRUPT alarm names, unless you pass --allow-stale. An alarm for\n"
                 "member 0 names none. The file is written as <filename>.part, verified, and then renamed.\n"
-                "Standard output (-) or a pipe gets the snapshot once it is verified, from a file in TMPDIR.",
+                "Standard output (-) or a pipe gets the snapshot once it is verified, from a file in\n"
+                "TMPDIR. The command fails if the member makes no progress for 30 s. An explicit\n"
+                "--command-timeout limits the whole download.",
                 flags=(bool_flag("allow-stale", "Save the member's state without a quorum", hidden=True),),
             ),
             *(command._replace(hidden=True) for command in SNAPSHOT_FILES),
