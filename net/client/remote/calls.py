@@ -53,8 +53,8 @@ class Calls:
         """
         driver = self.driver
         loop = self.loop
+        service = method.service  # raises before any wait, so that a report of open calls can read it too
         await loop.check_cancelled()
-        service = method.service
         directory = self._keys.directory(service)
         now = driver.now()
         deadline = now + driver.client.request_timeout
