@@ -133,6 +133,7 @@ def test_conflict_after_the_deletion_of_the_job_names_the_remedies() -> None:
 
     run(scenario)
     [message] = messages
+    assert "Make this call before the command that deletes the job" in message
     assert "add another job" in message and "held=tercet.UNFENCED" in message
 
 
