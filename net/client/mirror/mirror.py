@@ -24,11 +24,20 @@ _EXPIRY_PAUSE_SECONDS: Final = 0.001
 class Mirror(Generic[K, V]):
     """A local copy of a table that follows its changes. ``Client.mirror`` returns one, for ``async with``.
 
-    A failure never cancels the block. The mirror keeps trying, and its reads raise the cause.
+    A failure never cancels the block. The mirror keeps trying, and its reads raise the cause:
+
+    - If the user's permission is revoked, the copy is dropped, and all reads raise ``Rejected``.
+    - If the state machine is deleted, or the cluster's class does not know the table's name, ``current``
+      raises ``Unavailable`` after ``max_age``. The copy does not become empty.
+    - If the cluster is restored with another ID, ``current`` raises ``ClusterMismatch`` after ``max_age``.
+    - If a newer release has added a value to an enum, reading a row with that value raises ``Unavailable``.
 
     It loads its table again when its client moves to another member. It also does so if it is behind by more
     changes than the table has rows, and by more than 4,096. If such loads keep failing, it pauses for up to
     10 s between them.
+
+    The process holds the encoded rows once, and twice during a load. An old state that you keep also holds
+    the former values of the rows that have changed since.
 
     If a confirmation of the copy is late, the client tests the other members, and moves if one of them is
     clearly faster. The age uses the monotonic clock, which may not count the time for which a host is
