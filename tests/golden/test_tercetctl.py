@@ -41,6 +41,9 @@ def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
     if group == "c3_misc":  # etcdctl waits forever for a member that is down, but every wait of a backup ends
         _, outcome = different.pop("c3_misc/refused-snapshot")
         assert (outcome["exit"], outcome["stderr"]) == (5, "Error: context deadline exceeded\n")
+    if group == "c3_lock":  # the key of a lock has the holder's process as its value
+        expected, got = different.pop("c3_lock/lock-contended-waiter-keys-gone")
+        assert got | {"stdout": re.sub(',"value":"[^"]+"', "", got["stdout"])} == expected
     if group == "m3_misc":  # etcdctl rejects a trailing comma
         _, outcome = different.pop("m3_misc/member-add-empty-part")
         assert outcome["exit"] == 0, outcome
