@@ -116,9 +116,8 @@ def check_command(names: tuple[str, ...]) -> None:
             check_causes(selected)
         except BadLesson as problem:
             _fail(str(problem))
-        click.echo(
-            f"{selected.name}: {len(selected.stages)} stages, {len(played.trace.records)} steps, as expected"
-        )
+        stages = "1 stage" if len(selected.stages) == 1 else f"{len(selected.stages)} stages"
+        click.echo(f"{selected.name}: {stages}, {len(played.trace.records)} steps, as expected")
 
 
 @lesson.command("export", short_help="Export lessons as an offline HTML page.")

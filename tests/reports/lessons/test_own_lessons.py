@@ -124,3 +124,9 @@ def test_exported_page_loads_its_core_under_any_name(page, monkeypatch, tmp_path
     page.open(target.as_uri())
     page.evaluate("import('player/core.js').then((core) => core.preloadCore())")
     page.wait("window.isLoaded === true")
+
+
+def test_check_counts_one_stage(tmp_path):
+    (tmp_path / "colors.yaml").write_text(LESSON, encoding="utf-8")
+    result = CliRunner().invoke(commands.lesson, ["check", str(tmp_path / "colors.yaml")])
+    assert result.output.startswith("colors: 1 stage, ")
