@@ -3,7 +3,7 @@
 import { byId } from "../../player/static/dom.js";
 import { clamp } from "../../player/static/geometry.js";
 import { connectTransport, isForeignKey, transportAction } from "../../player/static/transport.js";
-import { readAddress, writeAddress } from "./sequence_address.js";
+import { pushAddress, readAddress, storyIn, writeAddress } from "./sequence_address.js";
 import { Diagram } from "./sequence_diagram.js";
 import { Filters } from "./sequence_filters.js";
 import { countBelow, includes, NONE, Run } from "./sequence_run.js";
@@ -14,6 +14,8 @@ import { drawStates, drawStep } from "./sequence_states.js";
 const REST_MS = 720;
 /** The rows are vertical, so these keys also step. */
 const KEY_ALIASES = { ArrowDown: "ArrowRight", ArrowUp: "ArrowLeft" };
+/** The same width as in sequence.css. */
+const NARROW_SCREEN = matchMedia("(max-width: 900px)");
 
 /** It implements `Steppable`. */
 class Stepper {
@@ -25,6 +27,8 @@ class Stepper {
   step = 0;
   /** The ID of the timer for the next step, or 0 without playback. */
   timer = 0;
+  /** The number of the object's story that is open, or "". */
+  story = "";
 
   /** @param {Run} run */
   constructor(run) {
@@ -39,7 +43,20 @@ class Stepper {
 
   /** @returns {View} */
   get view() {
-    return { step: this.step, ...this.filters.values };
+    return { step: this.step, ...this.filters.values, story: this.story };
+  }
+
+  get hostNames() {
+    return NARROW_SCREEN.matches ? this.run.shortHosts : this.run.hosts;
+  }
+
+  /** Open the story with a number, or else that of the failure, and return its section. */
+  openStory(number) {
+    const section = byId(`story-${number}`) ?? byId("story");
+    this.story = section.id === "story" ? "" : number;
+    document.querySelector(".story.chosen")?.classList.remove("chosen");
+    section.classList.add("chosen");
+    return section;
   }
 
   /** Show the steps that the filters select, with the first one at or after `step` as the current one. */
@@ -82,7 +99,7 @@ class Stepper {
     this.cursor = clamp(cursor, 0, Math.max(0, count - 1));
     this.step = this.shown[this.cursor] ?? this.step;
     const since = count ? (this.shown[this.cursor - 1] ?? NONE) : this.step - 1;
-    drawStep(this.run, this.step, since);
+    drawStep(this.run, this.step, since, this.hostNames);
     drawStates(this.run, this.step, since);
     byId("scrub").value = this.cursor;
     byId("position").textContent = `${Math.min(this.cursor + 1, count)} / ${count}`;
@@ -128,6 +145,7 @@ class Stepper {
   }
 
   resize() {
+    this.filters.labelHosts(this.hostNames);
     this.diagram.measure();
     this.draw(this.cursor);
   }
@@ -173,12 +191,20 @@ function onClick(event) {
   if (link?.dataset.step && !isSelectingText) {
     event.preventDefault();
     stepper.reveal(Number(link.dataset.step));
+  } else if (link?.matches(".story a[href^='#story']") && !event.ctrlKey && !event.metaKey) {
+    event.preventDefault(); // the link's own address has no step
+    const story = storyIn(link.hash);
+    pushAddress({ ...stepper.view, story });
+    const section = stepper.openStory(story);
+    section.focus({ preventScroll: true });
+    section.scrollIntoView();
   }
 }
 
 /** Show the view that the address names. Back from an object's story, it is the same, so nothing scrolls. */
 function onAddressChange() {
   const view = readAddress();
+  stepper.openStory(storyIn(location.hash));
   if (view && Object.entries(view).some(([name, value]) => stepper.view[name] !== value)) {
     stepper.restore(view);
     focusStepper();
@@ -206,6 +232,7 @@ byId("search").addEventListener("keydown", onSearchKey);
 document.addEventListener("keydown", onKey);
 document.addEventListener("click", onClick);
 addEventListener("hashchange", onAddressChange);
+stepper.openStory(storyIn(location.hash));
 stepper.restore(readAddress() ?? { step: 0, show: "story" });
 if (readAddress()) {
   focusStepper();

@@ -1,7 +1,9 @@
 /**
- * Keeps the current step and the filters in the address, as in `#step-1895&show=all&host=a&text=ack`.
+ * Keeps the current step, the filters and the open story of an object in the address, as in
+ * `#step-1895&show=all&host=a&text=ack&story=3`.
  *
- * @typedef {{step: number, show?: "story" | "all", host: string, text: string}} View
+ * @typedef {{step: number, show?: "story" | "all", host: string, text: string, story?: string}} View
+ *   `story` is the number of an object's story, or "" for the story of the failure.
  */
 
 /** Browsers ignore or refuse more than 200 changes of the address in this time. */
@@ -26,14 +28,27 @@ export function readAddress() {
   return show === "story" || show === "all" ? { ...view, show } : view;
 }
 
+/** Return the number of the object's story that a fragment names, or "". A link has the form `#story-3`. */
+export function storyIn(fragment) {
+  return /(?:^#story-|&story=)(\d+)/.exec(fragment)?.[1] ?? "";
+}
+
+/**
+ * Go to a new address, so that Back returns to the current one.
+ * @param {View} view
+ */
+export function pushAddress(view) {
+  waiting &&= fragmentOf(view); // a delayed change must not bring the former story back
+  location.hash = fragmentOf(view);
+}
+
 /**
  * Replace the address, so that Back does not undo each step.
  * @param {View} view
  */
-export function writeAddress({ step, ...filters }) {
-  const parameters = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
+export function writeAddress(view) {
   const isScheduled = waiting !== null;
-  waiting = `#step-${step}&${parameters}`;
+  waiting = fragmentOf(view);
   changes = changes.filter((time) => time > performance.now() - PERIOD_MS);
   if (isScheduled) {
     return;
@@ -43,6 +58,10 @@ export function writeAddress({ step, ...filters }) {
   } else {
     setTimeout(flush, DELAY_MS);
   }
+}
+
+function fragmentOf({ step, ...others }) {
+  return `#step-${step}&${new URLSearchParams(Object.entries(others).filter(([, value]) => value))}`;
 }
 
 function flush() {

@@ -41,6 +41,13 @@ export class Filters {
     byId("search").value = text;
   }
 
+  /** Label the hosts in the menu with `names`, in the order of `Run.hosts`. */
+  labelHosts(names) {
+    names.forEach((name, host) => {
+      byId("host").options[host + 1].label = name;
+    });
+  }
+
   /** Return the selected steps, in ascending order. */
   steps() {
     const { show, host, text } = this.values;

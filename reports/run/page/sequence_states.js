@@ -6,21 +6,26 @@ import { startOf } from "./sequence_run.js";
 /** Of a longer value, only the part that differs is marked. */
 const SHORT_VALUE_CHARS = 40;
 
-/** Describe a step. `since` is the step that is shown before it, or -1. */
-export function drawStep(run, step, since) {
+/** Describe a step. `since` is the step that is shown before it, or -1. `names` label the hosts. */
+export function drawStep(run, step, since, names) {
   const box = byId("now");
-  const { time, actor, text, remark } = run.describe(step);
+  const { text, remark, ...origin } = run.describe(step, names);
   const omitted = step - since - 1;
   const gap = omitted && `after ${omitted.toLocaleString("en")} omitted ${omitted === 1 ? "step" : "steps"}`;
-  const heading = `${time} s${actor && ` · ${actor}`}`;
+  const heading = headingOf(origin);
   const whole = `${text} ${remark}`.trim();
   box.replaceChildren();
   box.scrollTop = 0;
   element(box, "div", { class: "when" }, gap ? `${heading} · ${gap}` : heading);
   element(box, "div", { class: "what" }, startOf(whole));
   if (startOf(whole) !== whole || box.scrollHeight > box.clientHeight) {
-    box.prepend(button(box, "show all", () => showWhole(heading, whole), { id: "show-whole" }));
+    const show = () => showWhole(headingOf(run.describe(step)), whole);
+    box.prepend(button(box, "show all", show, { id: "show-whole" }));
   }
+}
+
+function headingOf({ time, actor }) {
+  return `${time} s${actor && ` · ${actor}`}`;
 }
 
 function showWhole(heading, text) {

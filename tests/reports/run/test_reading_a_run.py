@@ -26,6 +26,8 @@ REPLICAS = ["replica-eu-west-1", "replica-eu-west-2"]
 ZONES = ["{}-replica-of-the-{}-zone-in-europe-{}".format(*parts) for parts in product("ab", "xy", "12")]
 WORDS = "你好\u3000👩\u200d💻"
 LONG = " ".join(f"w{number:03}" for number in range(112)) + "."
+SHOWN_STORIES = """[...document.querySelectorAll(".story")]
+  .filter((story) => story.offsetHeight).map((story) => story.id).join()"""
 CUT_TEXTS = """[...document.querySelectorAll("#lane-names b, #diagram li b")]
   .filter((item) => item.scrollWidth > item.clientWidth + 1 || item.scrollHeight > item.clientHeight + 1)
   .map((item) => item.textContent)"""
@@ -74,6 +76,56 @@ def test_address_has_the_step_and_the_filters(page, long_page):
     page.open_again()
     assert (page.position, page.texts("#now")) == before
     assert page.evaluate("[filter.value, host.value, search.value]") == ["all", "n4", 'd", 1']
+
+
+def test_address_keeps_both_the_step_and_the_story_of_an_object(page, tmp_path):
+    async def ask(db):
+        await db.at("main").call(Mirror.reverse, "abc")
+
+    async def test(world):
+        Deployment().start(world, a=partial(keep_serving, Mirror()), b=ask)
+        await finish(world)
+        raise AssertionError
+
+    def view():
+        return page.evaluate(SHOWN_STORIES), page.position[0]
+
+    page.show(write_page(tmp_path, failed_run(test)), fragment="#step-1&show=all")
+    link = "#story a[href^='#story-']"
+    story = page.evaluate(f"document.querySelector({link!r}).hash.slice(1)")
+    page.click(link)
+    assert page.evaluate("document.activeElement.id") == story
+    page.evaluate("history.back()")
+    page.wait(f"{SHOWN_STORIES} === 'story'")
+    page.evaluate("history.forward()")
+    page.wait(f"{SHOWN_STORIES} === {story!r}")
+    page.open_again()
+    assert view() == (story, 2)
+    page.press("ArrowRight")
+    page.open_again()
+    assert view() == (story, 3)
+    page.click(f"#{story} a[href='#story']")
+    page.open_again()
+    assert view() == ("story", 3)
+
+    page.show(tmp_path / "page.html", fragment=f"#{story}")  # the link, opened in another tab
+    page.press("ArrowRight")
+    page.open_again()
+    assert page.evaluate(SHOWN_STORIES) == story
+
+
+def test_long_names_leave_a_phone_room_for_the_chosen_host_and_the_message(page, tmp_path):
+    names = ["store-zurich-rack-01-a", "store-zurich-rack-01-b"]
+    page.show(write_page(tmp_path, two_leaders(names, ["first", LONG, "lead"])), width=390, height=844)
+    page.set_control("host", names[1], "change")
+    page.search("w050")
+    top, bottom = "querySelector('#now .what')", "getElementById('now')"
+    room = f"document.{bottom}.getBoundingClientRect().bottom - document.{top}.getBoundingClientRect().top"
+    assert page.evaluate(room) > 16
+    assert page.evaluate("host.selectedOptions[0].label") == "store-zu…b"
+    width = page.evaluate("host.offsetWidth")
+    page.evaluate("host.style.cssText = 'flex: none; max-width: none'")
+    assert page.evaluate("host.offsetWidth") == width
 
 
 def test_address_follows_more_steps_than_a_browser_lets_it_change(page, tmp_path):
