@@ -42,13 +42,13 @@ class RemoteError(OutcomeUnknown):
         class Printer:
             @tercet.remote
             async def print(self, text: str) -> None:
-                raise OSError("out of paper")
+                raise ConnectionError("the cable is loose")
 
         async with db.serve(Printer(), "lobby"):
             try:
                 await db.at("lobby").call(Printer.print, "hello")
             except tercet.RemoteError as error:
-                assert "out of paper" in str(error)
+                assert "the cable is loose" in str(error)
     """
 
 
