@@ -8,6 +8,7 @@ import signal
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -128,15 +129,22 @@ async def test_open_calls_on_other_members_are_shown_or_unknown(cluster: Cluster
 
 
 async def test_user_sees_only_the_keys_and_calls_of_readable_classes(tmp_path: Path, page: Browser) -> None:
+    def request(path: str, **options: str) -> Any:
+        arguments = f"'/ui/{path}', {json.dumps(options)}"
+        return page.evaluate(f"import('/ui/scripts/api.js').then(api => api.requestJson({arguments}))")
+
     def check_page() -> None:
         visit(page, member, "served")
         log_in(page, "ann", "secret")
         expect_column(page, "Processes", ["Runs 1 call of Room.listen\n\nWaits for 1 call of Room.listen"], 3)
         expect_column(page, "Keys", ["lobby"], 2)
         assert "You see only the classes" in page.evaluate(TEXT)
-        for path in ("open-calls", "served?page=1&class=Vault"):
-            response = f"import('/ui/scripts/api.js').then(api => api.requestJson('/ui/{path}'))"
-            assert "Vault" not in json.dumps(page.evaluate(response))
+        served = request("served?page=1&class=Vault")
+        calls = request("open-calls", body="")
+        assert "Vault" not in json.dumps([served, calls])
+        # The other client has nothing that this user may read, so not even its existence is revealed.
+        (process,) = served["processes"]
+        assert [report["endpoint"] for report in calls["processes"]] == [process["endpoint"]]
 
     with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
         (member,) = cluster.members
@@ -144,7 +152,8 @@ async def test_user_sees_only_the_keys_and_calls_of_readable_classes(tmp_path: P
         async with (
             tercet.connect(member.endpoint, user="root", password="secret") as db,
             db.serve(Room(), "lobby", ttl=600),
-            db.serve(Vault(), "gold", ttl=600),
+            tercet.connect(member.endpoint, user="root", password="secret") as other,
+            other.serve(Vault(), "gold", ttl=600),
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(db.at("gold").call, Vault.guard)

@@ -225,9 +225,10 @@ class Console:
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(served))
 
     async def _open_calls(self, world: World, request: Request) -> Response:
-        """Return the ``GatheredCalls``."""
+        """Return the ``GatheredCalls``. The body has the endpoints of served keys, separated by spaces."""
+        owners = frozenset(request.body.decode(errors="replace").split())
         may_list = partial(may_list_class, self._replica.machine.auth, self._identify(request).name)
-        calls = await gather_open_calls(self._replica, self._peer_calls, may_list)
+        calls = await gather_open_calls(self._replica, self._peer_calls, may_list, owners)
         return Response(200, [JSON, *_PRIVATE_HEADERS], msgspec.json.encode(calls))
 
     def _static_file(self, world: World, request: Request) -> Response:
@@ -299,7 +300,7 @@ ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("POST", "/ui/deletion"): (check_user, Console._deletion),  # a key may be too long for a URL
     ("GET", "/ui/value"): (check_user, Console._value),
     ("GET", "/ui/served"): (check_user, Console._served),
-    ("GET", "/ui/open-calls"): (check_user, Console._open_calls),
+    ("POST", "/ui/open-calls"): (check_user, Console._open_calls),
     ("POST", "/ui/logout"): (check_user, Console._log_out),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),

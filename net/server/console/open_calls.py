@@ -6,7 +6,7 @@ them, each member polls the processes that are attached to it. The serving membe
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from typing import Final
 
@@ -33,7 +33,6 @@ class ProcessCalls(msgspec.Struct):
     endpoint: str  # in hexadecimal digits
     name: str  # "" if it has no ``methods``
     methods: tuple[MethodCalls, ...]
-    is_stranger: bool  # as in ``EndpointCalls``
 
 
 class GatheredCalls(msgspec.Struct):
@@ -53,9 +52,13 @@ def serve_open_calls(peer_calls: PeerCalls, poll: Callable[[], Awaitable[list[En
 
 
 async def gather_open_calls(
-    replica: Replica, peer_calls: PeerCalls, may_list: Callable[[str], bool]
+    replica: Replica, peer_calls: PeerCalls, may_list: Callable[[str], bool], owners: Container[str]
 ) -> GatheredCalls:
-    """Return the open calls to the classes whose names pass ``may_list``. This needs no quorum."""
+    """Return the open calls to the classes whose names pass ``may_list``. This needs no quorum.
+
+    An endpoint without such calls is included only if it is among the ``owners``. Those are the hexadecimal
+    IDs that the user has read in the rows of served keys, so the result reveals no other process.
+    """
     members = replica.members()
     responses: dict[int, bytes] = {}
 
@@ -75,8 +78,10 @@ async def gather_open_calls(
     for response in responses.values():
         for endpoint, report, is_stranger in _decode_endpoints(response):
             methods = tuple(method for method in report.methods if may_list(method.service))
-            name = report.process if methods else ""
-            processes[endpoint] = ProcessCalls(f"{endpoint:x}", name, methods, is_stranger)
+            # Anyone can attach and report. Only a key or an authorized call shows that it has a user.
+            if f"{endpoint:x}" in owners or (methods and not is_stranger):
+                name = report.process if methods else ""
+                processes[endpoint] = ProcessCalls(f"{endpoint:x}", name, methods)
         await trio.lowlevel.checkpoint()
     silent = [member.name for member in members if member.name and member.id not in responses]
     return GatheredCalls(list(processes.values()), sorted(silent))

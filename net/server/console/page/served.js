@@ -36,21 +36,18 @@ function shown(text) {
 async function load(previous, signal) {
   const selection = currentSelection();
   const query = Object.entries(selection).map(([name, text]) => `${name}=${percentEncode(encodeText(text))}`);
-  const [{ store, doubt }, calls] = await Promise.all([
-    openStore(signal),
-    requestJson("/ui/open-calls", { signal }),
-  ]);
+  const { store, doubt } = await openStore(signal);
   const readKeys = () => requestJson(`/ui/served?${query.join("&")}`, { signal });
   const reading = await readIfChanged(store, previous?.reading, selection, readKeys);
+  const owners = reading.content.processes.map(({ endpoint }) => endpoint);
+  const calls = await requestJson("/ui/open-calls", { body: owners.join(" "), signal });
   return { selection, reading, calls, seesAll: store.coversPrefix(PREFIX), doubt: doubt || reading.doubt };
 }
 
 /** Return `{endpoint, name, key_count, methods}` for each process, busiest first. Unknown `methods` are null. */
 function joinProcesses(serving, reports) {
   const processes = new Map(serving.map((process) => [process.endpoint, { ...process, methods: null }]));
-  for (const { endpoint, name, methods, is_stranger: isStranger } of reports) {
-    // Only a key, or a call that a member has authorized, shows that a process has a user.
-    if (!processes.has(endpoint) && (isStranger || !methods.length)) continue;
+  for (const { endpoint, name, methods } of reports) {
     const calls = methods.map(([service, method, running, waiting]) => ({
       service,
       method,

@@ -556,7 +556,7 @@ CONSOLE = [
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
     # tests/e2e/test_console_served.py has a user that may read only one class, and the open calls.
     Row("GET /ui/served?page=1", b"", USERS, SECRET, only_to=ROOT, before=[("KV/Put", _SERVED_KEY)]),
-    Row("GET /ui/open-calls", b"", USERS, b"silent_members"),
+    Row("POST /ui/open-calls", b"", USERS, b"silent_members"),
     Row("POST /ui/lead", _own_id, ROOT),
     Row("GET /ui/raft/trace", b"", ROOT),
     *(Row(f"GET /ui/raft/{name}", b"", ROOT, fails_later="no trace player") for name in ("page", "view")),
