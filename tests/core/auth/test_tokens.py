@@ -69,3 +69,12 @@ def test_split_token_parses_secret_dot_index(token: str, parts: tuple[str, int] 
 def test_digest_does_not_contain_the_secret() -> None:
     assert b"secretletters" not in digest_of("secretletters")
     assert digest_of("a") != digest_of("b")
+
+
+def test_logout_revokes_one_token_even_if_it_is_repeated() -> None:
+    tokens = _given("alice", "bob")
+    logout = TokenEvent("", digest_of("Lalice"), 5, is_logout=True)
+    wrong_index = TokenEvent("", digest_of("Lbob"), 6, is_logout=True)
+    tokens.apply_events([logout, logout, wrong_index], 101)
+    assert tokens.use("Lalice", 5, 102) is None
+    assert tokens.use("Lbob", 5, 102) == "bob"

@@ -64,6 +64,29 @@ def test_member_that_was_down_during_a_logout_rejects_the_token_after_its_replay
     in_cluster(test, enable_ui=True, bcrypt_cost=4)
 
 
+def test_member_that_misses_a_logout_rejects_the_token_after_a_snapshot() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        absent, other = (name for name in cluster.names if name != leader)
+        tokens = await log_in_twice(sim, leader)
+        assert await read_statuses(sim, absent, tokens) == [200, 200]
+        links = sim.network.links([leader, other], [absent])
+        for link in links:
+            link.cut += 1
+        assert await log_out(sim, leader, tokens[0]) == {"is_revoked": True}
+        for _ in range(60):
+            await request(sim, leader, "POST", "/v3/kv/put", b'{"key": "aw=="}', tokens[1])
+        await sim.sleep(30)  # the connections time out, and lose the entries in their buffers
+        for link in links:
+            link.cut -= 1
+        await sim.sleep(5)
+        # A snapshot has no tokens, so the refusal of the second shows that one was installed.
+        assert await read_statuses(sim, absent, tokens) == [401, 401]
+        assert await read_statuses(sim, leader, tokens) == [401, 200]
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4, snapshot_count=10, snapshot_catchup_entries=2)
+
+
 def test_logout_is_rejected_until_all_members_are_upgraded() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)

@@ -9,7 +9,9 @@ import pytest
 import trio
 
 import tercet
+from tercet.core.remote.packets import CONTROL_BYTES_MAX
 from tercet.core.remote.shortcuts import SHORTCUT_CALLS, SHORTCUT_IDLE_SECONDS
+from tercet.net.client.remote import driver
 from tercet.net.client.remote.attachment import Attachment
 from tercet.net.client.rpc.client import open_client
 from tercet.net.real.client_world import client_world
@@ -53,6 +55,34 @@ def test_busy_caller_bypasses_its_own_member_until_it_is_idle():
             assert len(router(world, "n2").endpoints) == 2
             await trio.sleep(SHORTCUT_IDLE_SECONDS + 15)
             assert len(router(world, "n2").endpoints) == 1
+
+    tercet.SimulatedWorld(0, members=3).run(test)
+
+
+def test_caller_reports_its_open_calls_only_to_its_own_member():
+    async def test(world):
+        await world.wait_for_leader()
+        world.host("callee", callee)
+        async with tercet.connect("n1:2379") as db:
+            await call_many(db)
+            assert len(router(world, "n2").endpoints) == 2
+            for name in ("n1", "n2"):
+                assert len(await world._cluster.members[name].relay.poll_open_calls()) == 1
+            assert await relayed_by_n1(world, db) == 0
+
+    tercet.SimulatedWorld(0, members=3).run(test)
+
+
+def test_report_that_is_too_long_leaves_the_link_open(monkeypatch):
+    async def test(world):
+        await world.wait_for_leader()
+        world.host("callee", callee)
+        async with tercet.connect("n2:2379") as db:
+            assert await db.at("echo").call(Echo.echo, 1) == 1
+            ports = list(router(world, "n2").endpoints.values())
+            monkeypatch.setattr(driver, "process_name", lambda _: "x" * CONTROL_BYTES_MAX)
+            assert await world._cluster.members["n2"].relay.poll_open_calls() == []
+            assert list(router(world, "n2").endpoints.values()) == ports
 
     tercet.SimulatedWorld(0, members=3).run(test)
 
