@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -41,7 +43,7 @@ from tests.support.e2e.console_page import (
     visit,
 )
 from tests.support.e2e.orders_machine import Orders
-from tests.support.e2e.processes import Cluster, Member, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
 from tests.support.reports.browser import Browser
 
 pytestmark = [pytest.mark.needs("chromium"), pytest.mark.costly]
@@ -201,6 +203,36 @@ def test_retry_all_takes_the_group_in_the_form_without_filter(member: Member, pa
     assert page.evaluate("location.hash").endswith("&group=ann")
 
 
+async def test_running_and_cancelled_tasks_show_their_process(tmp_path: Path, page: Browser) -> None:
+    has_started = trio.Event()
+    may_end = trio.Event()
+
+    async def hang(key: object, value: object, held: object) -> None:
+        with trio.CancelScope(shield=True):
+            has_started.set()
+            await may_end.wait()
+
+    def check_page() -> None:
+        process = f"{socket.gethostname()}:{os.getpid()}"
+        visit(page, member, "machines?name=orders&table=parcels&key=box")
+        expect_text(page, f"node {process}")
+        call_orders(member, "parcels.delete", "box")
+        expect_text(page, f"still has a slot on {process}")
+
+    with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
+        (member,) = cluster.members
+        wait_for_orders(member)
+        call_orders(member, "ship", ["box"], "tea")
+        call_orders(member, "parcels.retry", "box")
+        async with tercet.connect(member.endpoint) as db, db.work(Orders.parcels, hang, slots=1, ttl=600):
+            try:
+                with trio.fail_after(TIMEOUT):
+                    await has_started.wait()
+                await trio.to_thread.run_sync(check_page)
+            finally:
+                may_end.set()
+
+
 def test_query_takes_each_argument_exactly(member: Member, page: Browser) -> None:
     visit(page, member, "machines")
     expect_text(page, "add(amount: int = 1) -> int")
@@ -242,6 +274,24 @@ def test_command_needs_allowed_changes_and_a_double_click_runs_it_once(member: M
     text = submit_call(page, "raised", item=MARKUP, count=str(LARGE))
     assert f"Raised OutOfStock: {MARKUP} is sold out. Nothing was changed." in text
     assert json.loads(page.evaluate(CONTENT)) == {"item": MARKUP, "missing": LARGE}
+    assert_fits(page)
+
+
+def test_outcome_and_opened_jobs_are_scrolled_into_view(member: Member, page: Browser) -> None:
+    def expect_in_view(element: str) -> None:
+        expect(page, f"{element}?.getBoundingClientRect().bottom <= innerHeight + 1", seconds=10)
+
+    page.emulate(390, 500)
+    visit(page, member, "machines?name=orders&table=parcels&state=failed")
+    expect_in_view(f"{part('Jobs')}?.querySelector('h2')")
+    page.evaluate("scrollTo(0, 0), location.hash = 'machines?name=orders&table=parcels&state=running'")
+    expect_in_view(f"{part('Jobs of parcels: running')}?.querySelector('h2')")
+
+    # A user who sees no outcome would run the command again.
+    visit(page, member, "machines?name=orders&method=buy")
+    allow_changes(page)
+    submit_call(page, "raised", item="tea", count="1")
+    expect_in_view("document.querySelector('.call')")
     assert_fits(page)
 
 

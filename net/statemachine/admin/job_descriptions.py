@@ -43,7 +43,10 @@ def _is_paused(table: StoredJobs) -> bool:
 
 def _describe_attempt(attempt: CancelledAttempt) -> rpc.InspectedAttempt:
     return rpc.InspectedAttempt(
-        key=_key_json(attempt.key), node=attempt.node, since_unix_ms=_unix_ms(attempt.since)
+        key=_key_json(attempt.key),
+        node=attempt.node,
+        process_id=attempt.process_id,
+        since_unix_ms=_unix_ms(attempt.since),
     )
 
 
@@ -66,6 +69,7 @@ def describe_job(table: StoredJobs, key: Any, item: rpc.InspectedItem, time: Tim
         since_unix_ms=_unix_ms(status.since),
         attempts=status.attempts,
         node=status.node,
+        process_id=_running_process_id(table, key),
         error=status.error,
         priority=status.priority,
         group=status.group,
@@ -78,6 +82,14 @@ def describe_job(table: StoredJobs, key: Any, item: rpc.InspectedItem, time: Tim
         not_before_unix_ms=_unix_ms(_earliest_start(table, status, time)),
         is_group_paused=bool(status.group) and table.groups[status.group].is_paused,
     )
+
+
+def _running_process_id(table: StoredJobs, key: Any) -> int:
+    attempt = table.jobs[key].attempt
+    if attempt is None:
+        return 0
+    worker, _token = attempt
+    return table.workers[worker].process_id
 
 
 def _earliest_start(table: StoredJobs, status: JobStatus, time: Time) -> float:

@@ -16,7 +16,7 @@ ORDERS_FLAGS = ["--machine", f"{__file__}:Orders"]
 
 class OutOfStock(tercet.Rejected):
     def __init__(self, item: str, missing: int) -> None:
-        super().__init__(f"{item} is sold out")
+        super().__init__(f"{item} is sold out.")
         self.item = item
         self.missing = missing
 

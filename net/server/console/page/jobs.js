@@ -29,9 +29,10 @@ function unservedWarning(labels) {
 }
 
 function cancelledWarnings(totals, now) {
-  const lines = totals.oldest_cancelled.map(({ key, node, since_unix_ms: since }) => {
-    const age = duration((now - Number(since ?? 0)) / 1000);
-    return `The cancelled task of the job ${key} still has a slot on ${node} (running for ${age}).`;
+  const lines = totals.oldest_cancelled.map((attempt) => {
+    const age = duration((now - Number(attempt.since_unix_ms ?? 0)) / 1000);
+    const worker = workerName(attempt);
+    return `The cancelled task of the job ${attempt.key} still has a slot on ${worker} (running for ${age}).`;
   });
   if (Number(totals.cancelled) > lines.length) {
     lines.push(`In total, ${count(totals.cancelled)} cancelled tasks still have slots.`);
@@ -185,7 +186,8 @@ function earliestStart(job, now) {
 
 function detailsOf(machine, field, job) {
   const groupUrl = linkToJobs(machine, field, { state: job.state, group: job.group ?? "" });
-  const values = { ...job, group: job.group && h("a", { href: groupUrl }, job.group) };
+  const group = job.group && h("a", { href: groupUrl }, job.group);
+  const values = { ...job, node: workerName(job), group };
   const details = [plural(job.attempts ?? 0, "attempt")];
   if (job.postponements) details.push(plural(job.postponements, "postponement"));
   if (job.runs_again) details.push("updated, so it runs again");

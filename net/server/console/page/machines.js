@@ -152,7 +152,8 @@ function openedPart(before, now) {
   const hasOpened = (name) => now[name] && now[name] !== before[name];
   if (hasOpened("method")) return `method-${now.method}`;
   if (hasOpened("key") || hasOpened("field")) return byId("job") ? "job" : "whole-value";
-  return hasOpened("table") ? "items" : null;
+  if (hasOpened("table") || hasOpened("state")) return byId("jobs") ? "jobs" : "items";
+  return null;
 }
 
 class MachinesView {
@@ -274,7 +275,7 @@ class MachinesView {
   #jobPanel(machine, jobTable, now) {
     const { field, state, group, key, after, isSearch, jobs, amount } = jobTable;
     if (!jobs) return null;
-    const id = key ? "job" : null;
+    const id = key ? "job" : "jobs";
     const job = onlyJob(jobTable);
     if (job) {
       const report = h("div", { class: "job-report" }, jobReport(machine, field, jobs, now));

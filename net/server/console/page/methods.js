@@ -23,12 +23,13 @@ function callText({ machine, method, arguments: json }) {
 /** Return the sentence for the outcome of a call, and the class that colors it. */
 function describeOutcome({ outcome, method }) {
   const { kind, name, message } = outcome;
+  const sentence = /[.!?]$/.test(message) ? message : `${message}.`;
   const unchanged = method.query ? "" : " Nothing was changed.";
   const descriptions = {
     pending: ["Calling ...", "quiet"],
     returned: ["Returned:", "good"],
-    raised: [`Raised ${name}: ${message}.${unchanged}`, "bad"],
-    failed: [`Failed${name ? ` with ${name}` : ""}: ${message}.${unchanged}`, "bad"],
+    raised: [`Raised ${name}: ${sentence}${unchanged}`, "bad"],
+    failed: [`Failed${name ? ` with ${name}` : ""}: ${sentence}${unchanged}`, "bad"],
     unknown: [
       `Outcome unknown (${message}). It may have taken effect, or do so later. ` +
         "A retry with the same arguments finds out, and cannot run the command twice.",
@@ -111,6 +112,9 @@ class CallForm {
     const sending = call.send();
     redraw();
     await sending;
+    redraw();
+    // Below the edge of the window, the outcome would go unnoticed, and the user would call again.
+    byId(formId)?.querySelector(".call")?.scrollIntoView({ block: "nearest" });
     if (!byId(formId) && !call.method.query) {
       const [sentence, color] = describeOutcome(call);
       showNotice(`${callText(call)}: ${sentence.replace(/:$/, ".")}`, color, signal);
