@@ -95,3 +95,17 @@ def test_logout_is_rejected_until_all_members_are_upgraded() -> None:
         assert await read_statuses(sim, leader, tokens) == [200, 200]
 
     in_cluster(test, enable_ui=True, bcrypt_cost=4, max_apply_version=LOGOUTS - 1)
+
+
+def test_audit_log_has_the_user_of_a_logout_but_not_the_token() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        token, _ = await log_in_twice(sim, leader)
+        await log_out(sim, leader, token)
+        await sim.sleep(2)
+        text = sim.world_for(leader).disk.read("/audit.log").decode()
+        (line,) = (json.loads(line) for line in text.splitlines() if "/ui/logout" in line)
+        assert (line["user"], line["result"]) == ("root", "OK")
+        assert token.split()[-1] not in text
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4, audit_log="/audit.log")
