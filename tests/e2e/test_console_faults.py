@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tercet.core import rpc_errors
+from tercet.core.remote.keys import Address
 
 from tests.support.e2e.console_page import (
     CONTENT,
@@ -49,6 +50,7 @@ VIEWS = {
     "services": ("services", None),
     "machines": ("machines", None),
     "top": ("top", "1 of 3 members"),
+    "served": ("served", None),
 }
 #: Records the size of each file that the page offers, instead of saving it.
 RECORD_DOWNLOADS = "globalThis.sizes = []; URL.createObjectURL = blob => `#${sizes.push(blob.size)}`; 0"
@@ -109,6 +111,9 @@ def change_data(member: Member, view: str) -> str:
         case "leases":
             call(member, "lease/grant", ID=number, TTL=3600)
             put(member, f"{marker}/{number:x}", "", lease=number)
+        case "served":
+            call(member, "lease/grant", ID=number, TTL=3600)
+            put(member, Address("Room", marker, 1, number).row(), "key web1:7", lease=number)
         case "machines":
             wait_until(
                 "an order", lambda: member.http("/v3/machine/call", order_request(marker, "tea", 1, 3600))
