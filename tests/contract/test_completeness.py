@@ -19,8 +19,8 @@ from tests.support.simulated_host import run_in_world
 
 #: The callers of a ``World`` implement these protocols; the host does not.
 _NOT_OF_THE_HOST = (interfaces.Receiver, interfaces.UserCall)
-#: Only real hosts implement this, so there is nothing to compare. Its test uses a real receiver of spans.
-_ONLY_REAL = (interfaces.SpanExporter,)
+#: Only real hosts implement these, so there is nothing to compare. Their tests use real sockets.
+_ONLY_REAL = (interfaces.DetachedConnection, interfaces.SpanExporter)
 #: Only the simulator implements this, for its checkers.
 _ONLY_SIMULATED = (interfaces.MemberObserver,)
 _INTERFACES = [

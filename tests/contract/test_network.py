@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from tercet.net.common import portable
-from tercet.net.world import Connection, World
+from tercet.net.world import Connection, World, detached
 
 from tests.support.contract.machines import Machine
 from tests.support.contract.streams import Stream, pair, port_of, receive_exactly
@@ -40,6 +40,35 @@ def test_bytes_arrive_in_order_followed_by_eof(machine: Machine) -> None:
         await server.send_all(b"still open this way")
         assert await receive_exactly(client, 19) == b"still open this way"
         client.close()
+        server.close()
+
+    machine.run(body)
+
+
+@pytest.mark.parametrize("machine", ["real"], indirect=True)
+def test_detached_connection_sends_and_receives_without_a_wait(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        client, server = await pair(world)
+        connection = detached(client)
+        assert connection is not None
+        reads: list[bytes] = []
+
+        def on_data(data: bytes) -> bool:
+            reads.append(data)
+            return True
+
+        assert connection.receive_ready(on_data)
+        assert reads == []
+        assert connection.try_send(b"ping") == 4
+        assert await receive_exactly(server, 4) == b"ping"
+        await server.send_all(b"pong")
+        server.close_sending()
+        for is_open in (True, False):
+            await trio.lowlevel.wait_readable(connection.descriptor)
+            assert connection.receive_ready(on_data) == is_open
+        assert reads == [b"pong", b""]
+        connection.close()
+        assert await server.receive(10) == b""
         server.close()
 
     machine.run(body)

@@ -206,6 +206,7 @@ def test_member_without_a_quorum_serves_health_checks_over_http2_but_no_data(tmp
         with running_proxy("haproxy", tmp_path, member.client_port, tls) as proxy:
             assert "etcdserver" in site.run(*curl, f"{proxy.url}/version")
             other.start()
+            cluster.wait_healthy()
             assert "OK" in site.run(*CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", url, "put", "a", "b")
             assert "OK" in site.run(*CTL, *CTL_TIMEOUT_FLAGS, "--endpoints", proxy.url, "put", "a", "b")
     finally:
