@@ -45,12 +45,18 @@ def test_bytes_arrive_in_order_followed_by_eof(machine: Machine) -> None:
     machine.run(body)
 
 
-@pytest.mark.parametrize("machine", ["real"], indirect=True)
-def test_detached_connection_sends_and_receives_without_a_wait(machine: Machine) -> None:
+@pytest.mark.parametrize(
+    ("machine", "has_socket"), [("real", True), ("simulated", False)], indirect=["machine"]
+)
+def test_detached_connection_sends_and_receives_without_a_wait(machine: Machine, has_socket: bool) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         connection = detached(client)
-        assert connection is not None
+        assert (connection is not None) == has_socket
+        if connection is None:
+            client.close()
+            server.close()
+            return
         reads: list[bytes] = []
 
         def on_data(data: bytes) -> bool:
