@@ -59,13 +59,14 @@ class Remote:
         member_name: That of the embedded member; "" for a connected client.
 
     Attributes:
+        client: It opens the links, and holds the keys.
         sides: By their loops.
         own_key: The key under which the process serves if it names none.
     """
 
     def __init__(self, client: RpcClient, member_name: str) -> None:
         self.sides: dict[Hashable, Side] = {}
-        self._client = client
+        self.client = client
         self._keys = Keys(client)
         self._numbers = count(1)
         self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of the sides that have ended
@@ -77,7 +78,7 @@ class Remote:
     def open_side(self, name: Hashable, loop: Loop) -> Side:
         """On a loop that has no open endpoint: create one."""
         self.forget_side(name)
-        side = self.sides[name] = Side(self._client, self._keys, loop)
+        side = self.sides[name] = Side(self.client, self._keys, loop)
         return side
 
     def forget_side(self, name: Hashable) -> None:
