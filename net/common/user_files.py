@@ -13,7 +13,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from os import PathLike, fspath
+from os.path import exists
 from typing import BinaryIO, Final, TextIO
+
+from .user_input import mask_secrets
 
 #: The limit of ``read_content`` for a compressed file.
 CONTENT_BYTES_MAX: Final = 1 << 30
@@ -21,6 +24,7 @@ CONTENT_BYTES_MAX: Final = 1 << 30
 START_BYTES: Final = 512
 COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
 STANDARD_INPUT_PATH: Final = "/dev/stdin"
+MISPLACED_SECRET: Final = "no such file, and its name looks like a secret: ***"
 
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
@@ -143,3 +147,8 @@ def read_source(path: str | PathLike[str]) -> bytes:
     if problem:
         raise UnusableFile(problem)
     return source
+
+
+def is_misplaced_secret(path: str) -> bool:
+    """Return whether a user has given a secret in place of a file, which every result would then show."""
+    return mask_secrets(path) == "***" and not exists(path)  # a file may be named after its hash

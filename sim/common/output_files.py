@@ -13,8 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from tercet.net.common.user_files import STANDARD_INPUT_PATH
-from tercet.net.common.user_input import mask_secrets
+from tercet.net.common.user_files import MISPLACED_SECRET, STANDARD_INPUT_PATH, is_misplaced_secret
 from tercet.net.real.part_file import is_pipe_or_device
 from tercet.net.real.pipes import DASH, messages_apart_from
 
@@ -78,9 +77,8 @@ class InputPath(click.Path):
         if value == DASH:
             return _STANDARD_INPUT
         path = Path(os.fsdecode(super().convert(value, param, ctx)))
-        # Every result would show it. A file that exists may be named after its hash.
-        if mask_secrets(str(path)) == "***" and not os.path.exists(path):
-            self.fail("no such file, and its name looks like a secret: ***", param, ctx)
+        if is_misplaced_secret(str(path)):
+            self.fail(MISPLACED_SECRET, param, ctx)
         return path
 
 

@@ -13,6 +13,7 @@ import tercet
 from tercet.__main__ import _run
 from tercet.net.cli.ctl.context import Context, read_endpoints
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
+from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
@@ -158,3 +159,21 @@ def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.Captu
     with pytest.raises(Failure, match="looks like a secret") as raised:
         tercetctl(secret)
     assert secret[:16] not in str(raised.value) + capfd.readouterr().err
+
+
+@pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
+@pytest.mark.parametrize("command", ["snapshot status", "snapshot restore", "hashkv", "recover", "recover ."])
+def test_secret_in_place_of_a_snapshot_is_not_shown(command, secret, capfd, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert run_program(ETCDUTL, [*command.split(), secret], {}) != 0
+    shown = "".join(capfd.readouterr())
+    assert "its name looks like a secret" in shown
+    assert secret[:16] not in shown
+
+
+@pytest.mark.parametrize(("name", "problem"), [("3f9a7c1e" * 8, "is empty"), ("other.db", "no such file or")])
+def test_snapshot_may_be_named_after_its_hash(name, problem, capfd, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ("3f9a7c1e" * 8)).touch()
+    assert run_program(ETCDUTL, ["snapshot", "status", name], {}) != 0
+    assert problem in capfd.readouterr().err
