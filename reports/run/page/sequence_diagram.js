@@ -136,7 +136,11 @@ export class Diagram {
     byId("lane-names").replaceChildren();
     names.forEach((name, host) => {
       const label = element(element(byId("lane-names"), "div", { title: this.run.hosts[host] }), "b");
-      label.append(...wordsOf(name).flatMap((word) => [word, document.createElement("wbr")]).slice(0, -1));
+      label.append(
+        ...wordsOf(name)
+          .flatMap((word) => [word, document.createElement("wbr")])
+          .slice(0, -1),
+      );
     });
   }
 
