@@ -162,21 +162,28 @@ def test_running_cluster_shows_the_log_of_a_member_that_is_behind(
     assert page.evaluate("checks.findOverlaps()") == []
 
 
+@pytest.fixture
+def own_page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    """Start a browser for a test that leaves the lesson, which the other tests share."""
+    with Browser(tmp_path_factory.mktemp("profile"), 1280, 720) as browser:
+        yield browser
+
+
 def test_player_without_a_core_offers_no_branch_and_passes_on_escape(
-    page: Browser, trace: Trace, tmp_path: Path
+    own_page: Browser, trace: Trace, tmp_path: Path
 ) -> None:
     (tmp_path / "player.html").write_text(render_player(trace), encoding="utf-8")
-    page.open((tmp_path / "player.html").as_uri())
-    click(page, ".node")
-    assert page.evaluate("['what-if', 'pop'].every((id) => document.getElementById(id).hidden)")
-    assert page.evaluate("document.querySelector('.node[tabindex]')") is None
+    own_page.open((tmp_path / "player.html").as_uri())
+    click(own_page, ".node")
+    assert own_page.evaluate("['what-if', 'pop'].every((id) => document.getElementById(id).hidden)")
+    assert own_page.evaluate("document.querySelector('.node[tabindex]')") is None
 
     (tmp_path / "report.html").write_text('<iframe src="player.html"></iframe>')
-    page.open((tmp_path / "report.html").as_uri())
-    page.evaluate("onmessage = ({ data }) => { window.message = data; }; frames[0].focus()")
-    page.wait("document.activeElement.matches('iframe')")
-    page.press("Escape")
-    page.wait("window.message === 'close-player'")
+    own_page.open((tmp_path / "report.html").as_uri())
+    own_page.evaluate("onmessage = ({ data }) => { window.message = data; }; frames[0].focus()")
+    own_page.wait("document.activeElement.matches('iframe')")
+    own_page.press("Escape")
+    own_page.wait("window.message === 'close-player'")
 
 
 @pytest.mark.parametrize("key", ["PageDown", "ArrowRight"])
