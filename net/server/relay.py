@@ -53,7 +53,7 @@ DRAIN_SECONDS: Final = 5.0  # Fixed: it bounds the delay of a stop.
 _DRAIN_POLL_SECONDS: Final = 0.02
 #: A poll waits this long for the reports of the processes.
 POLL_SECONDS: Final = 0.5  # Fixed: it bounds the delay of the console.
-_REPORT_CHECK_SECONDS: Final = 0.02
+_REPORT_CHECK_SECONDS: Final = 0.02  # Fixed: it ends no attempt, and only delays the response to a poll.
 _DIAL_BACKOFF_SECONDS: Final = 2.0
 
 
