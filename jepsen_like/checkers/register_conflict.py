@@ -128,7 +128,7 @@ def _changes_without_enough_writes(
         since_the_start = _change(calls, None, culprit, initial)
         if not since_the_start.writes:
             return [since_the_start]
-    # The write that has replaced a value says more than a read of its result, so it wins a tie.
+    # The write that has replaced a value explains more than a read of its result, so it wins a tie.
     choices = ([call for call in calls if call.f != "read"], calls)
     shortages = [_first_shortage(_changes_backward(calls, choice, culprit, initial)) for choice in choices]
     return min(filter(None, shortages), key=len, default=[])

@@ -42,7 +42,7 @@ def render_campaign_page(directory: Path) -> str:
     """
     stored = load_campaign(directory)
     summary = Summary.of_campaign(stored, excuses=("--fail-fast", "--minutes"))  # as ``campaign run`` does
-    # The verdict says nothing about the seeds that an option has left out.
+    # The verdict does not cover the seeds that an option has left out.
     seeds = merged_ranges([*summary.missing, *((seed, seed) for seed in stored.directories)])
     lines = [*total_lines(summary), *problem_lines(summary), *_uncounted_lines(stored, directory)]
     parts = {

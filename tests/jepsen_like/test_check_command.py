@@ -646,7 +646,7 @@ READ_AFTER_WRITE = [*done("write", 1), *done("read", 2)]
         "No order of the marked calls gives their results, whichever other writes have taken effect.",
     ),
 ], ids=["one write for two changes", "cas that cannot match", "one write for two values"])  # fmt: skip
-def test_story_marks_the_decisive_calls_and_says_why_they_conflict(
+def test_story_marks_the_decisive_calls_and_explains_why_they_conflict(
     tmp_path: Path, events: list[str], marked: list[str], sentence: str
 ) -> None:
     assert marked_calls(tmp_path, [*PRELUDE, *events]) == marked

@@ -96,7 +96,7 @@ def test_campaign_writes_its_page_and_a_new_start_deletes_it(tmp_path: Path) -> 
     ("--fail-fast", "assert False", "Campaign of seed 1: invalid"),
     ("--minutes 0", "pass", "Campaign of seed 1: valid"),
 ])  # fmt: skip
-def test_page_of_a_stopped_campaign_says_what_the_terminal_said(
+def test_page_of_a_stopped_campaign_matches_the_terminal_summary(
     tmp_path: Path, option: str, check: str, title: str
 ) -> None:
     workload = tmp_path / "workload.py"

@@ -176,7 +176,7 @@ def test_line_of_the_story_removes_the_filters_that_hide_it(page, long_page):
     assert page.texts("li.current span") == ["fault: kill n7"]
 
 
-def test_table_has_the_crash_and_says_what_it_omits(page, long_page, tmp_path):
+def test_table_has_the_crash_and_reports_what_it_omits(page, long_page, tmp_path):
     page.show(long_page)
     assert page.texts("#events summary")[0].startswith("All events")
     assert page.texts("#events .warn td:last-child") == ["fault: kill n7", "is killed"]

@@ -2,7 +2,7 @@
 
 import { button, h, note, table } from "./dom.js";
 
-/** Return a panel with a title, and `controls` beside it. */
+/** Return a panel with a title, and `controls` next to it. */
 export function panel(title, controls, content, attributes = {}) {
   return h(
     "section",
