@@ -108,8 +108,7 @@ def open_payroll(page: Browser, member: Member) -> None:
 
 def expect_no_trace(page: Browser) -> None:
     def has_clean_history() -> bool:
-        entries = page._call("Page.getNavigationHistory", {})["entries"]
-        return not any("payroll" in entry["url"] + entry["title"] for entry in entries)
+        return not any("payroll" in entry["url"] + entry["title"] for entry in page.history())
 
     wait_until("the history has no entry of the first user", has_clean_history)
     assert "payroll" not in page.evaluate(EVERYTHING)
@@ -141,9 +140,8 @@ def test_entry_before_another_page_is_cleared_when_it_is_reached(member: Member,
     page.open(f"http://{member.endpoint}/ui#leases")
     click(page, "root")
     log_in(page, "reader", "secret")
-    entries = page._call("Page.getNavigationHistory", {})["entries"]
-    [entry] = [entry for entry in entries if entry["url"].endswith("payroll/bob")]
-    page._call("Page.navigateToHistoryEntry", {"entryId": entry["id"]})
+    [entry] = [entry for entry in page.history() if entry["url"].endswith("payroll/bob")]
+    page.return_to(entry)
     expect(page, "location.hash === '#keys' && document.getElementById('key-count')")
     assert "payroll" not in page.evaluate(EVERYTHING)
 
@@ -157,7 +155,7 @@ def test_new_password_hides_the_address_from_all_but_the_same_user(
     page.evaluate("window.fetch = () => new Promise(() => {}); null")
     token = token_of(member, "root")
     assert status_of(member, token, "auth/user/changepw", name="root", password="secret") == 200
-    page._call("Page.reload", {})
+    page.reload()
     expect(page, LOGIN)
     expect_no_trace(page)
     log_in(page, user, "secret")

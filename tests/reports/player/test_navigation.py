@@ -56,8 +56,8 @@ def load(page: Browser, fragment: str) -> None:
 
 
 def reload(page: Browser) -> None:
-    page.evaluate("window.isOld = true; location.reload()")
-    page.wait("!window.isOld && Boolean(window.tercet)")
+    page.reload()
+    page.wait("Boolean(window.tercet)")
 
 
 def test_back_leads_from_each_event_of_a_branch_to_the_lesson_and_the_index(page: Browser) -> None:

@@ -64,6 +64,7 @@ class Browser(Driver):
         os.close(child_output)
         self._buffer = b""
         self._number = 0
+        self._documents = 0  # how many documents the page has shown
         target = self._call("Target.createTarget", {"url": "about:blank"})["targetId"]
         attached = self._call("Target.attachToTarget", {"targetId": target, "flatten": True})
         self._session: str | None = attached["sessionId"]
@@ -82,9 +83,27 @@ class Browser(Driver):
 
     def open(self, address: str) -> None:
         """Load a page and wait until its scripts have run."""
-        self._call("Page.navigate", {"url": address})
+        documents = self._documents
+        if "loaderId" in self._call("Page.navigate", {"url": address}):  # absent if only the fragment differs
+            self._wait_for_document_after(documents)
         document = address.partition("#")[0]  # the player may already have replaced the fragment
         self.wait(f"document.readyState === 'complete' && location.href.startsWith({json.dumps(document)})")
+
+    def reload(self) -> None:
+        """Load the page again and wait until its scripts have run."""
+        documents = self._documents
+        self._call("Page.reload", {})
+        self._wait_for_document_after(documents)
+
+    def history(self) -> list[dict[str, Any]]:
+        """Return the entries of the page's history, each with its ``url`` and ``title``."""
+        return list(self._call("Page.getNavigationHistory", {})["entries"])
+
+    def return_to(self, entry: dict[str, Any]) -> None:
+        """Go to an entry of the history that belongs to another document."""
+        documents = self._documents
+        self._call("Page.navigateToHistoryEntry", {"entryId": entry["id"]})
+        self._wait_for_document_after(documents)
 
     def evaluate(self, expression: str) -> Any:
         parameters = {"expression": expression, "returnByValue": True, "awaitPromise": True}
@@ -116,6 +135,12 @@ class Browser(Driver):
         """Save a screenshot as PNG."""
         file.write_bytes(base64.b64decode(self._call("Page.captureScreenshot", {"format": "png"})["data"]))
 
+    def _wait_for_document_after(self, documents: int) -> None:
+        # Do not poll with a script: it fails if the browser replaces the document meanwhile.
+        while self._documents == documents:
+            self._receive()
+        self.wait("document.readyState === 'complete'")
+
     def _call(self, method: str, parameters: dict[str, Any]) -> dict[str, Any]:
         self._number += 1
         message: dict[str, Any] = {"id": self._number, "method": method, "params": parameters}
@@ -138,4 +163,6 @@ class Browser(Driver):
             self._buffer += part
         line, _, self._buffer = self._buffer.partition(b"\0")
         found: dict[str, Any] = json.loads(line)
+        if found.get("method") == "Page.frameNavigated" and "parentId" not in found["params"]["frame"]:
+            self._documents += 1
         return found
