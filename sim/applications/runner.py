@@ -42,7 +42,8 @@ from ..search.runs import (
     stopped_run_error,
 )
 from ..search.variables import Variables, own_modules, variable_checksums
-from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
+from ..testbed.control import SavedWorld, WorldControl
+from ..testbed.world import SimulatedWorld
 from .commands.import_cache import ImportCache, WarmUp
 from .commands.main import Commands
 from .forked_runs.error_transfer import (

@@ -26,7 +26,8 @@ from pathlib import Path
 import pytest
 
 from tercet.sim.host_os.preemption import Preempt
-from tercet.sim.testbed.world import SimulatedWorld, WorldControl
+from tercet.sim.testbed.control import WorldControl
+from tercet.sim.testbed.world import SimulatedWorld
 
 
 class Item:

@@ -14,8 +14,8 @@ import trio
 
 from tercet import Fault, SimulatedWorld, TercetError, connect
 from tercet.sim.faults.catalog import KINDS, Trait
+from tercet.sim.testbed.control import WorldControl
 from tercet.sim.testbed.fault_handle import FaultHandle
-from tercet.sim.testbed.world import WorldControl
 
 from tests.support.plugins.tiers import nightly_except
 

@@ -14,7 +14,8 @@ import pytest
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os import native_threads
 from tercet.sim.host_os.isolation.barrier import supervisor_connection
-from tercet.sim.testbed.world import SimTimeout, SimulatedWorld, WorldControl
+from tercet.sim.testbed.control import WorldControl
+from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
 pytestmark = [
     pytest.mark.needs("cc"),

@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import tercet
-from tercet.sim.testbed.world import SimulatedWorld, WorldControl
+from tercet.sim.testbed.control import WorldControl
+from tercet.sim.testbed.world import SimulatedWorld
 
 three_runs = tercet.simulate(seeds=3, faults="none")
 

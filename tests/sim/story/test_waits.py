@@ -13,7 +13,8 @@ import tercet
 from tercet.sim.recording import timeline
 from tercet.sim.story import waits
 from tercet.sim.story.selection import tell_story
-from tercet.sim.testbed.world import SimulatedWorld, WorldControl
+from tercet.sim.testbed.control import WorldControl
+from tercet.sim.testbed.world import SimulatedWorld
 
 pytestmark = pytest.mark.costly
 

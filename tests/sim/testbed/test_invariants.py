@@ -26,7 +26,7 @@ from tercet.sim.engine.engine import SECOND
 from tercet.sim.host_os import preemption
 from tercet.sim.host_os.kernel import current_process
 from tercet.sim.host_os.preemption import Preempt
-from tercet.sim.testbed.world import WorldControl
+from tercet.sim.testbed.control import WorldControl
 
 
 def states_seen(program, *, seconds=5, seed=1, **options):

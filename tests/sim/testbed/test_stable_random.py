@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tercet import SimulatedWorld
-from tercet.sim.testbed.world import WorldControl
+from tercet.sim.testbed.control import WorldControl
 
 
 def new_world(*, is_stable: bool = True) -> SimulatedWorld:

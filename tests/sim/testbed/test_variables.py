@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.sim.testbed.world import WorldControl
+from tercet.sim.testbed.control import WorldControl
 
 from tests.support.user_pytest import run_pytest
 

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.testbed.world import SimulatedWorld, WorldControl
+from tercet.sim.testbed.control import WorldControl
+from tercet.sim.testbed.world import SimulatedWorld
 
 from tests.support.sim.applications.commands.projects import run_side_by_side, write
 
