@@ -7,6 +7,7 @@ Other encodings and archives are never converted. Their first bytes only serve t
 from __future__ import annotations
 
 import io
+import re
 import zlib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
@@ -26,6 +27,8 @@ COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
 STANDARD_INPUT_PATH: Final = "/dev/stdin"
 MISPLACED_SECRET: Final = "no such file, and its name looks like a secret: ***"
 
+#: Matches a masked value of ``TERCET_SECRET``, which is a list during a rotation, also with its name.
+_MASKED_SECRETS: Final = re.compile(r"\s*(\w+=)?\*\*\*[*,\s]*")
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
 _IN_UTF_16: Final = f"the file is in UTF-16, as PowerShell's > writes it, and {_NOT_UTF_8}"
@@ -151,4 +154,5 @@ def read_source(path: str | PathLike[str]) -> bytes:
 
 def is_misplaced_secret(path: str) -> bool:
     """Return whether a user has given a secret in place of a file, which every result would then show."""
-    return mask_secrets(path) == "***" and not exists(path)  # a file may be named after its hash
+    is_secret = _MASKED_SECRETS.fullmatch(mask_secrets(path)) is not None
+    return is_secret and not exists(path)  # a file may be named after its hash

@@ -162,16 +162,40 @@ def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.Captu
 
 
 @pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
-@pytest.mark.parametrize("command", ["snapshot status", "snapshot restore", "hashkv", "recover", "recover ."])
-def test_secret_in_place_of_a_snapshot_is_not_shown(command, secret, capfd, tmp_path, monkeypatch):
+@pytest.mark.parametrize("form", ["{}", "{0},{0}", " {0}, {0}\n", "TERCET_SECRET={}"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "snapshot status", "snapshot restore", "hashkv", "recover", "recover .", "recover . --wal-dir",
+        "recover . --key", "defrag --data-dir", "defrag --data-dir . --wal-dir",
+        "migrate --target-version 3.6 --data-dir",
+    ],
+)  # fmt: skip
+def test_secret_in_place_of_a_file_is_not_shown(command, form, secret, capfd, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert run_program(ETCDUTL, [*command.split(), secret], {}) != 0
+    assert run_program(ETCDUTL, [*command.split(), form.format(secret)], {}) != 0
     shown = "".join(capfd.readouterr())
     assert "its name looks like a secret" in shown
     assert secret[:16] not in shown
 
 
-@pytest.mark.parametrize(("name", "problem"), [("3f9a7c1e" * 8, "is empty"), ("other.db", "no such file or")])
+@pytest.mark.parametrize("line", ["help {}", "get a --key {}", "get a --cert {}", "get a --cacert {}"])
+def test_tercetctl_shows_no_misplaced_secret(line, capfd):
+    secret = "3f9a7c1e" * 8
+    run_program(ETCDCTL, [*line.format(secret).split(), "--endpoints=unix:///nonexistent"], {})
+    shown = "".join(capfd.readouterr())
+    assert "***" in shown
+    assert secret[:16] not in shown
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [
+        ("3f9a7c1e" * 8, "is empty"),
+        ("other.db", "no such file or"),
+        ("3f9a7c1e" * 8 + ".db", "no such file or"),
+    ],
+)
 def test_snapshot_may_be_named_after_its_hash(name, problem, capfd, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / ("3f9a7c1e" * 8)).touch()

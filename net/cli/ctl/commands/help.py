@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
+from tercet.net.common.user_input import displayable
+
 from ..command_lookup import UnknownCommand, find
 from ..context import Context
 from ..definitions.command import Command
@@ -18,7 +20,7 @@ def help(context: Context) -> None:
     with contextlib.suppress(UnknownCommand):
         path, rest = find(context.program, context.arguments)
     if rest and len(path) == 1:
-        topic = " ".join(f"`{word}`" for word in context.arguments)
+        topic = displayable(" ".join(f"`{word}`" for word in context.arguments))
         write_error(f"Unknown help topic [{topic}]\n{usage_text(context.program, path, help_flag=False)}")
     else:
         write(help_text(context.program, path))
