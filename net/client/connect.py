@@ -19,6 +19,7 @@ from .client import Client
 from .rpc.client import open_client
 from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from .rpc.connector import PROTOCOLS
+from .rpc.endpoints import DEFAULT_ENDPOINTS
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
 DEFAULT_ENDPOINT = "localhost:2379"
@@ -142,7 +143,8 @@ def connect(
     if world is None:
         world = client_world("client")
     environment = world.environment
-    urls = _endpoint_urls(environment, endpoints)
+    given = _given_texts(endpoints)
+    urls = _endpoint_urls(environment, given)
     identity = ClusterIdentity()
     if urls is None:
         urls = [DEFAULT_ENDPOINT, *LOCAL_FALLBACKS]
@@ -179,6 +181,8 @@ def connect(
         keepalive=keepalive,
         identity=identity,
     )
+    if given is None:
+        DEFAULT_ENDPOINTS.send(client.connector.endpoints)
     return Client(client, auto_sync_interval)
 
 
@@ -193,18 +197,20 @@ def _secret_of(
     return find_secret(environment, given)
 
 
-def _endpoint_urls(
-    environment: Mapping[str, str], endpoints: tuple[str | Iterable[str], ...]
-) -> list[str] | None:
-    """Return the single addresses of the arguments or of ``ETCDCTL_ENDPOINTS``; None if both are omitted."""
+def _given_texts(endpoints: tuple[str | Iterable[str], ...]) -> list[str] | None:
+    """Return the texts in the argument ``endpoints``; None if it is omitted."""
     texts: list[str] = []
     for argument in endpoints:
         is_list = isinstance(argument, Iterable) and not isinstance(argument, str)
         texts += argument if is_list else [argument]  # type: ignore[list-item]
     if not all(isinstance(text, str) for text in texts):
         raise TypeError(displayable(f'endpoints must be texts such as "host:2379", got {endpoints!r}'))
-    is_omitted = not endpoints or texts == [""]
-    if is_omitted:
+    return None if not endpoints or texts == [""] else texts
+
+
+def _endpoint_urls(environment: Mapping[str, str], texts: list[str] | None) -> list[str] | None:
+    """Return the single addresses of ``texts`` or of ``ETCDCTL_ENDPOINTS``; None if both are omitted."""
+    if texts is None:
         from_environment = environment.get("ETCDCTL_ENDPOINTS", "")
         if not from_environment:
             return None

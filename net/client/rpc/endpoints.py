@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tercet.net.common.address import Address, read_url
+from tercet.net.common.simulation_hook import SimulationHook
 
 from .errors import Unreachable
 
@@ -93,6 +94,10 @@ class Endpoints:
         )
         error.__cause__ = next(iter(self.errors.values()), None)
         return error
+
+
+#: For a simulated test: the endpoints of a client that was created without any.
+DEFAULT_ENDPOINTS: Final = SimulationHook[Endpoints]()
 
 
 def _address_of(url: str) -> Address:

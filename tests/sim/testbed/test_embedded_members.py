@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -147,6 +147,33 @@ def test_separate_clusters_with_equal_ids() -> None:
         assert await world.run_clients(count) == [2, 2, 2]
 
     assert checked_histories(test) == [True] * 3
+
+
+@pytest.mark.parametrize("started_before", [0, pytest.param(1, marks=pytest.mark.costly)])
+def test_client_without_endpoints_reaches_members_that_start_later(started_before):
+    async def test(world):
+        for name in HOSTS[:started_before]:
+            world.host(name, serve, name)
+            await trio.sleep(1)
+        async with tercet.connect(timeout=30) as db:
+            for name in HOSTS[1:]:
+                world.host(name, serve, name)
+            with world.cut("c1") if started_before else nullcontext():
+                assert await db.get("key") is None
+                await db.put("key", "value")
+                return await db.get("key")
+
+    assert SimulatedWorld(1).run(test) == "value"
+
+
+def test_client_with_endpoints_keeps_them_when_members_start():
+    async def test(world):
+        async with tercet.connect("localhost:2379") as db:
+            world.host("c1", serve, "c1", ("c1",))
+            with pytest.raises(tercet.Unavailable, match="connecting to localhost:2379"):
+                await db.get("key")
+
+    SimulatedWorld(1).run(test)
 
 
 @pytest.mark.costly
