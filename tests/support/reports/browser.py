@@ -18,6 +18,11 @@ import pytest
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 needs_browser = pytest.mark.needs(PROGRAM or "chromium")
 TIMEOUT_SECONDS = 300.0  # one script walks through all lessons, which takes a minute on a busy machine
+#: Without these, Chromium renders its own toolbar, and starts a process for each page that a test opens.
+_FEWER_PROCESSES = (
+    "--kiosk --disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup "
+    "--disable-site-isolation-trials --renderer-process-limit=1"
+)
 #: Collects a page's errors and warnings. Runs before the page's first script.
 COLLECT_ERRORS = """
 window.problems = [];
@@ -51,7 +56,8 @@ class Browser(Driver):
         self._output, child_output = os.pipe()
         flags = (
             "--headless --no-sandbox --disable-gpu --disable-background-networking --no-first-run "
-            f"--disable-dev-shm-usage --remote-debugging-pipe --window-size={width},{height}"
+            f"--disable-dev-shm-usage --remote-debugging-pipe --window-size={width},{height} "
+            f"{_FEWER_PROCESSES}"
         )
         script = f'exec "$0" {flags} "--user-data-dir=$1" about:blank 3<&{child_input} 4>&{child_output}'
         self._process = subprocess.Popen(
