@@ -26,6 +26,8 @@ LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2
 	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
 # Only these costly tests notice an AnyIO that is too old.
 LOWEST_COSTLY_TESTS := tests/net/client/test_spread_on_asyncio.py
+# This test uses every core until it ends, so it runs alone. Next to other tests, both would take longer.
+SATURATING_TEST := tests/e2e/test_call_flood.py
 # The newest release, on which `make nightly` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30
@@ -83,7 +85,8 @@ test:
 	@$(MAKE) --no-print-directory -j 3 basic-tests quiet-checks
 
 test-extended: software
-	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=extended $(PYTEST_ARGS)
+	$(BIN)/pytest -q --timeout $(TEST_TIMEOUT) --tier=extended $(SATURATING_TEST)
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=extended --ignore=$(SATURATING_TEST) $(PYTEST_ARGS)
 
 # Each suite installs its own packages. None keeps two cores busy.
 test-packages: bytecode debian
