@@ -27,8 +27,8 @@ COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
 STANDARD_INPUT_PATH: Final = "/dev/stdin"
 MISPLACED_SECRET: Final = "no such file, and its name looks like a secret: ***"
 
-#: Matches a masked value of ``TERCET_SECRET``, which is a list during a rotation, also with its name.
-_MASKED_SECRETS: Final = re.compile(r"\s*(\w+=)?\*\*\*[*,\s]*")
+#: Matches a masked value of ``TERCET_SECRET``, which is a list during a rotation, or its line in a script.
+_MASKED_SECRETS: Final = re.compile(r"""\s*(export )?(\w+=)?["']?\*\*\*[*,\s"']*""")
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
 _IN_UTF_16: Final = f"the file is in UTF-16, as PowerShell's > writes it, and {_NOT_UTF_8}"

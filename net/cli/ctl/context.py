@@ -68,6 +68,13 @@ class Context:
     def text(self, name: str) -> str:
         return cast("str", self._values[name])
 
+    def input_path(self, name: str) -> str:
+        """Return a flag that names an existing file or directory. Raises ``Failure`` for a secret."""
+        from ...common.user_files import MISPLACED_SECRET, is_misplaced_secret  # lazy: rarely needed
+
+        self.require(not is_misplaced_secret(self.text(name)), MISPLACED_SECRET)
+        return self.text(name)
+
     def flag(self, name: str) -> bool:
         return cast("bool", self._values[name])
 

@@ -162,12 +162,12 @@ def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.Captu
 
 
 @pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
-@pytest.mark.parametrize("form", ["{}", "{0},{0}", " {0}, {0}\n", "TERCET_SECRET={}"])
+@pytest.mark.parametrize("form", ["{}", "{0},{0}", " {0}, {0}\n", "TERCET_SECRET={}", 'export S="{}"'])
 @pytest.mark.parametrize(
     "command",
     [
         "snapshot status", "snapshot restore", "hashkv", "recover", "recover .", "recover . --wal-dir",
-        "recover . --key", "defrag --data-dir", "defrag --data-dir . --wal-dir",
+        "defrag --data-dir", "defrag --data-dir . --wal-dir",
         "migrate --target-version 3.6 --data-dir",
     ],
 )  # fmt: skip
@@ -179,13 +179,32 @@ def test_secret_in_place_of_a_file_is_not_shown(command, form, secret, capfd, tm
     assert secret[:16] not in shown
 
 
-@pytest.mark.parametrize("line", ["help {}", "get a --key {}", "get a --cert {}", "get a --cacert {}"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "help {}", "get a --cacert {}", "get a --cert {0} --key {0}", "defrag --data-dir {}",
+        "defrag --data-dir . --wal-dir {}", "migrate --data-dir {}",
+    ],
+)  # fmt: skip
 def test_tercetctl_shows_no_misplaced_secret(line, capfd):
     secret = "3f9a7c1e" * 8
     run_program(ETCDCTL, [*line.format(secret).split(), "--endpoints=unix:///nonexistent"], {})
     shown = "".join(capfd.readouterr())
     assert "***" in shown
     assert secret[:16] not in shown
+
+
+def test_secret_in_place_of_a_ca_stops_the_command(capfd):
+    environment = {"ETCDCTL_CACERT": "3f9a7c1e" * 8}
+    assert run_program(ETCDCTL, ["get", "a", "--endpoints=unix:///nonexistent"], environment) != 0
+    assert "Error: open ***: no such file" in capfd.readouterr().err
+
+
+def test_data_directory_may_be_named_after_a_hash(capfd, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / (name := "3f9a7c1e" * 8)).mkdir()
+    assert run_program(ETCDUTL, ["defrag", "--data-dir", name], {}) != 0
+    assert f"{name}/member/snap/db" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -45,19 +45,6 @@ class Command(NamedTuple):
         return sorted((child for child in self.children if not child.hidden), key=lambda child: child.name)
 
 
-def input_flag(name: str, text: str, hidden: bool = False) -> Flag:
-    """Define a flag that names an existing file or directory."""
-    return Flag(name, "string", "", text, hidden=hidden, parse=_input_path)
-
-
-def _input_path(path: str) -> str:
-    from tercet.net.common.user_files import MISPLACED_SECRET, is_misplaced_secret  # lazy: rarely needed
-
-    if is_misplaced_secret(path):
-        raise ValueError(MISPLACED_SECRET)
-    return path
-
-
 def group(use: str, text: str, *children: Command, inherited: tuple[Flag, ...] = ()) -> Command:
     """Return a command of etcdctl that only has subcommands."""
     short = f"{text}. Use `etcdctl {use.split()[0]} --help` to see subcommands"

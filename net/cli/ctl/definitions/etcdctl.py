@@ -11,7 +11,7 @@ from typing import Final
 from tercet.net.config.goflags.parser import Flag, bool_flag, text_flag
 
 from .auth import AUTH, ROLE, USER
-from .command import Command, Program, group, input_flag
+from .command import Command, Program, group
 from .machine import MACHINE
 from .register import REGISTER
 from .revert import REVERT
@@ -38,8 +38,8 @@ GLOBAL: Final = (
         0,
         "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
     ),
-    input_flag("cacert", "verify certificates of TLS-enabled secure servers using this CA bundle"),
-    input_flag("cert", "identify secure client using this TLS certificate file"),
+    text_flag("cacert", "verify certificates of TLS-enabled secure servers using this CA bundle"),
+    text_flag("cert", "identify secure client using this TLS certificate file"),
     Flag("command-timeout", "duration", 5.0, "timeout for short running command (excluding dial timeout)"),
     bool_flag("debug", "enable client-side debug logging"),
     Flag("dial-timeout", "duration", 2.0, "dial timeout for client connections"),
@@ -58,7 +58,7 @@ GLOBAL: Final = (
     bool_flag("insecure-transport", "disable transport security for client connections", True),
     Flag("keepalive-time", "duration", 2.0, "keepalive time for client connections"),
     Flag("keepalive-timeout", "duration", 6.0, "keepalive timeout for client connections"),
-    input_flag("key", "identify secure client using this TLS key file"),
+    text_flag("key", "identify secure client using this TLS key file"),
     text_flag(
         "password",
         "password for authentication (if this option is used, --user option shouldn't include password)",

@@ -6,10 +6,10 @@ from typing import Final
 
 from tercet.net.config.goflags.parser import Flag, bool_flag, text_flag
 
-from .command import Command, Program, input_flag
+from .command import Command, Program
 from .etcdctl import SNAPSHOT_FILES, WRITE_OUT, common_commands
 
-_WAL_DIR: Final = input_flag("wal-dir", "WAL directory, if it is not inside the data directory", hidden=True)
+_WAL_DIR: Final = text_flag("wal-dir", "WAL directory, if it is not inside the data directory", hidden=True)
 _RECOVER_HELP: Final = """\
 Recovers a cluster that has permanently lost a majority of its voters. If the
 lost members can be started again, do that instead: it loses no write.
@@ -29,10 +29,7 @@ _COMMANDS: Final = (
         "defrag",
         "Defragments the storage of the etcd",
         "commands.etcdutl:defrag",
-        flags=(
-            input_flag("data-dir", "Required. Defragments a data directory not in use by etcd."),
-            _WAL_DIR,
-        ),
+        flags=(text_flag("data-dir", "Required. Defragments a data directory not in use by etcd."), _WAL_DIR),
         required=("data-dir",),
     ),
     Command("snapshot <subcommand>", "Manages etcd node snapshots", children=SNAPSHOT_FILES),
@@ -48,7 +45,7 @@ _COMMANDS: Final = (
         "Migrates schema of etcd data dir files to make them compatible with different etcd version",
         "commands.etcdutl:migrate",
         flags=(
-            input_flag("data-dir", "Path to the etcd data dir"),
+            text_flag("data-dir", "Path to the etcd data dir"),
             bool_flag(
                 "force", "Ignore migration failure and forcefully override storage version. Not recommended."
             ),
@@ -67,10 +64,10 @@ _COMMANDS: Final = (
         long=_RECOVER_HELP,
         flags=(
             bool_flag("dry-run", "Only compare the survivors, and show what may be lost"),
-            input_flag("wal-dir", "WAL directory, if it is not inside the data directory"),
-            input_flag("cacert", "CA of the peer certificates, to query members that use TLS"),
-            input_flag("cert", "This member's peer certificate"),
-            input_flag("key", "The key of that certificate"),
+            text_flag("wal-dir", "WAL directory, if it is not inside the data directory"),
+            text_flag("cacert", "CA of the peer certificates, to query members that use TLS"),
+            text_flag("cert", "This member's peer certificate"),
+            text_flag("key", "The key of that certificate"),
             bool_flag("insecure-skip-tls-verify", "Do not verify the peer certificates. Weakens security."),
             bool_flag("skip-peer-check", "Do not query the other members. May split a working cluster."),
         ),
