@@ -19,7 +19,7 @@ from .client import Client
 from .rpc.client import open_client
 from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from .rpc.connector import PROTOCOLS
-from .rpc.endpoints import DEFAULT_ENDPOINTS
+from .rpc.endpoints import IMPLICIT_ENDPOINTS
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
 DEFAULT_ENDPOINT = "localhost:2379"
@@ -182,7 +182,7 @@ def connect(
         identity=identity,
     )
     if given is None:
-        DEFAULT_ENDPOINTS.send(client.connector.endpoints)
+        IMPLICIT_ENDPOINTS.send(client.connector.endpoints)
     return Client(client, auto_sync_interval)
 
 

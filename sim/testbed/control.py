@@ -32,7 +32,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 
 class SavedWorld(NamedTuple):
-    """What a run has left for later runs, apart from the data of its servers. It is picklable."""
+    """The files and the time at the end of a run, without the data of its servers. It is picklable."""
 
     files: dict[str, SavedFiles]  # by host
     wall_ns: int  # later than every clock and timestamp of the run

@@ -97,7 +97,7 @@ class Endpoints:
 
 
 #: For a simulated test: the endpoints of a client that was created without any.
-DEFAULT_ENDPOINTS: Final = SimulationHook[Endpoints]()
+IMPLICIT_ENDPOINTS: Final = SimulationHook[Endpoints]()
 
 
 def _address_of(url: str) -> Address:

@@ -171,7 +171,7 @@ def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.Captu
         "migrate --target-version 3.6 --data-dir",
     ],
 )  # fmt: skip
-def test_secret_in_place_of_a_file_is_not_shown(command, form, secret, capfd, tmp_path, monkeypatch):
+def test_secret_given_as_a_file_is_not_shown(command, form, secret, capfd, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run_program(ETCDUTL, [*command.split(), form.format(secret)], {}) != 0
     shown = "".join(capfd.readouterr())
@@ -194,7 +194,7 @@ def test_tercetctl_shows_no_misplaced_secret(line, capfd):
     assert secret[:16] not in shown
 
 
-def test_secret_in_place_of_a_ca_stops_the_command(capfd):
+def test_secret_given_as_a_ca_stops_the_command(capfd):
     environment = {"ETCDCTL_CACERT": "3f9a7c1e" * 8}
     assert run_program(ETCDCTL, ["get", "a", "--endpoints=unix:///nonexistent"], environment) != 0
     assert "Error: open ***: no such file" in capfd.readouterr().err

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from contextlib import nullcontext, suppress
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import trio
 import tercet
 from tercet import SimulatedWorld
 from tercet.core.trace import read_trace
+from tercet.sim.engine.escape_guard import harness
 from tercet.sim.world.disk import SimDisk
 
 from tests.support.sim.embedded import HOSTS, embed, serve
@@ -164,6 +166,29 @@ def test_client_without_endpoints_reaches_members_that_start_later(started_befor
                 return await db.get("key")
 
     assert SimulatedWorld(1).run(test) == "value"
+
+
+def test_real_client_does_not_get_the_endpoints_of_simulated_members():
+    async def test(world):
+        with harness():  # like a thread of a fixture
+            endpoints = Context().run(tercet.connect)._rpc.connector.endpoints
+        world.host("c1", serve, "c1", ("c1",))
+        await trio.sleep(1)
+        assert world.members == ("c1",)
+        assert endpoints.urls == endpoints.configured
+
+    SimulatedWorld(1).run(test)
+
+
+def test_client_without_endpoints_keeps_localhost_first_when_members_start():
+    async def test(world):
+        endpoints = tercet.connect()._rpc.connector.endpoints
+        world.host("c1", serve, "c1", ("c1",))
+        await trio.sleep(1)
+        assert endpoints.urls == (*endpoints.configured, "http://c1:2379")
+        assert endpoints.selected.url == "localhost:2379"
+
+    SimulatedWorld(1).run(test)
 
 
 def test_client_with_endpoints_keeps_them_when_members_start():
