@@ -21,13 +21,13 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
 FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/test_wal_sweeps.py
 # `make test-lowest` runs the basic tests of these paths, which cover the main use of most dependencies.
-LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2e/test_restart.py \
+LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2e/member/test_restart.py \
 	tests/net/server/auth/test_jwt.py tests/net/tls/test_pem.py tests/net/proxies/dns/test_zone.py \
 	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
 # Only these costly tests notice an AnyIO that is too old.
 LOWEST_COSTLY_TESTS := tests/net/client/test_spread_on_asyncio.py
 # This test uses every core until it ends, so it runs alone. Next to other tests, both would take longer.
-SATURATING_TEST := tests/e2e/test_call_flood.py
+SATURATING_TEST := tests/e2e/calls/test_call_flood.py
 # The newest release, on which `make nightly` checks what differs between releases, such as asyncio's cancellation.
 NEWEST_PYTHON := 3.15
 NIGHTLY_MINUTES ?= 30

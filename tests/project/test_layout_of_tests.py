@@ -55,9 +55,9 @@ def test_each_test_file_is_in_the_directory_of_a_package_or_in_a_documented_one(
     assert [name for name in OTHER_DIRECTORIES if f"`{name}`" not in guide] == []
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_tests_of_a_package_are_divided_among_its_subpackages(package: str) -> None:
-    assert len(list((TESTS / package).glob("test_*.py"))) <= LOOSE_FILES_MAX
+@pytest.mark.parametrize("directory", [*PACKAGES, "e2e"])
+def test_tests_of_a_package_are_divided_among_its_subpackages(directory: str) -> None:
+    assert len(list((TESTS / directory).glob("test_*.py"))) <= LOOSE_FILES_MAX
 
 
 def test_helpers_are_in_support_and_tests_are_not() -> None:

@@ -67,7 +67,7 @@ def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
 
 
 def test_compose_members_compact_and_reject_foreign_pages() -> None:
-    """``tests/e2e/test_containers.py`` runs them, but ends before their first compaction."""
+    """``tests/e2e/deployment/test_containers.py`` runs them, but ends before their first compaction."""
     for service in yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values():
         startup = parse(service["command"], service["environment"])
         config = guard_node(startup.config, startup.given)
@@ -103,7 +103,7 @@ def test_systemd_lets_a_local_member_ask_the_kernel_for_its_clients_users() -> N
 
 
 def test_systemd_never_gives_up_on_a_member_and_boots_without_it() -> None:
-    """``tests/e2e/test_systemd.py`` shows the effect of each setting, but only nightly."""
+    """``tests/e2e/deployment/test_systemd.py`` shows the effect of each setting, but only nightly."""
     settings = dict(settings_of(PACKAGING / "tercet.service"))
     assert (settings["Restart"], settings["RestartPreventExitStatus"]) == ("always", "0")
     assert (settings["StartLimitIntervalSec"], settings["TimeoutStartSec"]) == ("0", "infinity")

@@ -1,8 +1,8 @@
 """Simulated clusters whose members support different apply versions.
 
 All members share one process. The tests therefore add a version to this build, and model an older member with
-``max_apply_version`` or by removing that version again. tests/e2e/test_rolling_upgrade.py runs two builds in
-separate processes.
+``max_apply_version`` or by removing that version again. tests/e2e/upgrades/test_rolling_upgrade.py runs
+two builds in separate processes.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ def _test_on(python: str, arguments: Arguments) -> None:
     run_pytest(f"-n 2 {_BLOCKS}", arguments, venv, EVERY_POINT="1")
     run_pytest(f"{_PARALLEL} --tier=basic tests/core tests/net", arguments, venv)
     run_pytest(f"{_PARALLEL} tests/sim/host_os tests/sim/applications", arguments, venv)
-    run_pytest("tests/e2e/test_crash.py", arguments, venv)
+    run_pytest("tests/e2e/recovery/test_crash.py", arguments, venv)
 
 
 @_pytest_command(suites)
@@ -202,14 +202,14 @@ def simulate_servers(newest: bool, arguments: Arguments) -> None:
 def client_matrix(arguments: Arguments) -> None:
     """The client and revert against etcd 3.4 to 3.7. Needs Go 1.26 or later."""
     make("debian", ".tools/bin/etcd35", ".tools/bin/etcd36", ".tools/bin/etcd37")
-    run_pytest("-rs tests/e2e/test_client_library.py tests/e2e/test_revert.py", arguments)
+    run_pytest("-rs tests/e2e/clients/test_client_library.py tests/e2e/commands/test_revert.py", arguments)
 
 
 @_pytest_command(suites)
 def discovery_acceptance(arguments: Arguments) -> None:
     """DNS with nginx, in outages, and against CoreDNS. Takes 15 minutes; needs micromamba and Go."""
     make("debian", ".tools/bin/etcd37", ".tools/discovery/bin/coredns")
-    files = "tests/e2e/discovery_acceptance.py tests/net/proxies/dns/test_simulated.py"
+    files = "tests/e2e/proxies/discovery_acceptance.py tests/net/proxies/dns/test_simulated.py"
     run_pytest(f"-s --timeout=0 {files}", arguments, DISCOVERY_SEEDS="20")
 
 

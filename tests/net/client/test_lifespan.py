@@ -45,7 +45,7 @@ def signals(
     handlers: dict[int, Any],
     find_server: Mock,
 ) -> list[int]:
-    """The signals that would have ended pytest. ``tests/e2e/test_fastapi.py`` has real ones."""
+    """The signals that would have ended pytest. ``tests/e2e/clients/test_fastapi.py`` has real ones."""
     caplog.set_level(logging.CRITICAL, "tercet.lifespan")  # a log record would read the real time
     raised: list[int] = []
     recorder = SimpleNamespace(**vars(signal))

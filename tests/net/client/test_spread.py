@@ -1,4 +1,4 @@
-"""``Client.spread`` under chosen faults, in virtual time. tests/e2e/test_spread.py uses real servers."""
+"""``Client.spread`` under chosen faults, in virtual time. ``tests/e2e/clients`` uses real servers."""
 
 from __future__ import annotations
 

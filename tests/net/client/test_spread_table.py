@@ -1,4 +1,4 @@
-"""``Client.spread`` over a table, in virtual time. tests/e2e/test_spread_table.py uses real servers."""
+"""``Client.spread`` over a table, in virtual time. ``tests/e2e/clients`` uses real servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Write and read the files in ``tests/e2e/stored_data``, whose names are ``[TOPIC-]KIND-FORMAT-COMMIT``."""
+"""Write and read the files in ``stored_data``, whose names are ``[TOPIC-]KIND-FORMAT-COMMIT``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tercet.net.cli.ctl.run import run_program
 from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, Member, environment
 from tests.support.paths import TESTS
 
-DIRECTORY = TESTS / "e2e" / "stored_data"
+DIRECTORY = TESTS / "e2e" / "upgrades" / "stored_data"
 
 
 def read_backup(data: bytes) -> Import:

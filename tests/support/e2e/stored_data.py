@@ -1,7 +1,7 @@
 """Save sample data with the build of a commit: ``python -m tests.support.e2e.stored_data COMMIT``.
 
-This adds a backup to ``tests/e2e/stored_data``. If the commit has the current data format, it also adds a
-data directory, an export, a history, and the samples of ``stored_controls``, ``stored_gaps``,
+This adds a backup to ``tests/e2e/upgrades/stored_data``. If the commit has the current data format, it
+also adds a data directory, an export, a history, and the samples of ``stored_controls``, ``stored_gaps``,
 ``stored_nodes``, ``stored_presence`` and ``stored_raise``. Each name has the format version and the commit,
 and no file is ever replaced. A second argument is the interpreter in which that commit is already installed,
 with the extra ``testing``.

@@ -1,7 +1,7 @@
 """Save a data directory and an export that have jobs in every state.
 
 Run this file with the Python of the build to sample: ``PYTHON stored_jobs.py COMMIT``. It adds both files to
-``tests/e2e/stored_jobs``, and replaces none.
+``tests/e2e/upgrades/stored_jobs``, and replaces none.
 """
 
 import lzma
@@ -14,7 +14,7 @@ import trio
 
 import tercet
 
-DIRECTORY = Path(__file__).parents[2] / "e2e" / "stored_jobs"
+DIRECTORY = Path(__file__).parents[2] / "e2e" / "upgrades" / "stored_jobs"
 CENTURY_SECONDS = 100 * 365 * 86_400
 #: The state and the attempts of each job in a sample.
 JOBS = {

@@ -45,7 +45,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 @pytest.mark.parametrize("name", TABLE)
 def test_only_allowed_callers_see_or_change_anything(name: str, certificates: Certificates) -> None:
     section = TABLE[name]
-    # A simulated member has no metrics. ``tests/e2e/test_access_table.py`` has that row.
+    # A simulated member has no metrics. ``tests/e2e/access/test_access_table.py`` has that row.
     section = section._replace(rows=[row for row in section.rows if row.name != "GET /metrics"])
     flags = ["--name=n1", "--data-dir=/data", f"--advertise-client-urls=http://{HOST}:2379", "--enable-ui"]
     config = parse([*flags, "--enable-v2", *member_flags(certificates, 2379, 2381)], {}).config

@@ -219,7 +219,7 @@ def cancel_on_asyncio(trial: Trial, loop: asyncio.AbstractEventLoop, cancel: Cal
 class Interrupter:
     """Raises ``KeyboardInterrupt`` where the blocking client waits, as Python's handler of SIGINT does.
 
-    ``tests/e2e/test_bridge_protocol.py`` covers real signals, which can arrive at any instruction.
+    ``tests/e2e/clients/test_bridge_protocol.py`` covers real signals, which can arrive at any instruction.
     """
 
     def __init__(self, trial: Trial) -> None:

@@ -554,7 +554,7 @@ CONSOLE = [
     Row("GET /ui/leases?limit=9", b"", USERS, b'"id":"%d"' % EMPTY_LEASE, only_to=ROOT),
     Row("GET /ui/leases?limit=9", b"", USERS, b'"ay9h","is_revocable":true', only_to=EDITS_WHOLE),
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
-    # tests/e2e/test_console_served.py has a user that may read only one class, and the open calls.
+    # tests/e2e/console/test_console_served.py has a user that may read only one class, and the open calls.
     Row("GET /ui/served?page=1", b"", USERS, SECRET, only_to=ROOT, before=[("KV/Put", _SERVED_KEY)]),
     Row("POST /ui/open-calls", b"", USERS, b"silent_members"),
     Row("POST /ui/lead", _own_id, ROOT),

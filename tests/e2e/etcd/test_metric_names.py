@@ -12,9 +12,10 @@ from tercet.core import __version__
 
 from tests.support.e2e.etcd_servers import cluster_of
 from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
+from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.needs("etcdctl")
-REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "etcd-differences.md"
+REFERENCE = DOCS / "reference" / "etcd-differences.md"
 #: Metrics that appear with their first sample, which depends on who leads and on whether a follower lags.
 OCCASIONAL = re.compile(r"etcd_network_(peer_\w+_failures_total|snapshot_\w+)")
 

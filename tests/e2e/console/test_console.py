@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.e2e.console_page import TEXT, click, log_in, put, put_v2
 from tests.support.e2e.processes import TERCET, Cluster, wait_until
+from tests.support.paths import DOCS
 from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser
 
@@ -246,7 +247,7 @@ def test_console_loads_over_mutual_tls_with_an_imported_certificate(
     """Run the commands of docs/monitoring.md. Chromium reads its certificates from the home directory."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    page = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()
+    page = (DOCS / "monitoring.md").read_text()
     issue, trust_and_import = re.findall(
         r"```sh\n(.*?)```", page.partition("## Client certificates")[2], re.S
     )

@@ -30,11 +30,12 @@ from tests.support.e2e.mail_jobs import add_job_in_each_state, call_mail
 from tests.support.e2e.mail_machine import DIGEST_FLAGS, MAIL_FLAGS
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, Cluster, wait_until
 from tests.support.e2e.shop_commands import ctl
+from tests.support.paths import DOCS, ROOT
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.costly
-GUIDE = Path(__file__).parents[2] / "docs" / "inspect.md"
-ALERTS = Path(__file__).parents[2] / "packaging" / "monitoring" / "alerts.yml"
+GUIDE = DOCS / "inspect.md"
+ALERTS = ROOT / "packaging" / "monitoring" / "alerts.yml"
 #: ``ctl`` uses the last member, and the gateway calls use the first, so one of them reaches a follower.
 two_members = pytest.mark.parametrize("size", [2])
 

@@ -15,8 +15,9 @@ from tests.support.e2e.machine_commands import run
 from tests.support.e2e.processes import TIMEOUT, Cluster
 from tests.support.e2e.shop_commands import ctl, order
 from tests.support.e2e.shop_machine import FLAGS, order_request
+from tests.support.paths import DOCS
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "inspect.md").read_text()
+GUIDE = (DOCS / "inspect.md").read_text()
 
 
 @pytest.fixture(scope="module")

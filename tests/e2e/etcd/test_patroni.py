@@ -21,11 +21,12 @@ import pytest
 
 from tests.support.e2e.non_root import AS_NON_ROOT
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.paths import TOOLS
 from tests.support.plugins.software import missing_program
 
 pytestmark = pytest.mark.needs("etcdctl", "psql")
 
-PATRONI = Path(__file__).parent.parent.parent / ".tools" / "patroni" / "bin"
+PATRONI = TOOLS / "patroni" / "bin"
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
 
 

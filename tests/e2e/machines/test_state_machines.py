@@ -26,8 +26,9 @@ from tercet.jepsen_like.workloads.features.machines.exactly_once import Change, 
 
 from tests.support.e2e.machine_commands import ctl
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.paths import DOCS
 
-GUIDE = Path(__file__).parents[2] / "docs" / "state-machines.md"
+GUIDE = DOCS / "state-machines.md"
 
 
 @pytest.fixture

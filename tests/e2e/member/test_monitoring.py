@@ -36,10 +36,10 @@ from tests.support.e2e.mail_machine import MAIL_FLAGS
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
 from tests.support.e2e.systemd_units import run_backup
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.needs("prometheus", "promtool", "prometheus-node-exporter")
 
-ROOT = Path(__file__).parent.parent.parent
 QUOTA_BYTES = 24 << 20
 SHIPPED = ROOT / "packaging" / "monitoring"
 ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
