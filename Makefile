@@ -21,7 +21,7 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 # `make fast` runs the basic tests of these paths: the core, and the drivers that run it and store its data.
 FAST_TESTS := tests/core tests/net/replica tests/net/storage tests/net/sweeps/test_wal_sweeps.py
 # `make test-lowest` runs the basic tests of these paths, which cover the main use of most dependencies.
-LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/e2e/member/test_restart.py \
+LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/net/values tests/e2e/member/test_restart.py \
 	tests/net/server/auth/test_jwt.py tests/net/tls/test_pem.py tests/net/proxies/dns/test_zone.py \
 	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
 # Only these costly tests notice an AnyIO that is too old.

@@ -16,6 +16,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     config
     tls
     statemachine  telemetry
+    values
     world
     common
 """

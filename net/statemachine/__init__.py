@@ -11,19 +11,18 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     jobs                    job tables, and the scheduler that assigns their jobs
     evolution               whether an edited class can read the stored state, and how
     declare  errors  rows   ``@command`` and ``field``; the failures of calls; tables and timers as rows
-    values                  records, their types and their encoding
 
 No layer uses an event loop, a clock, a socket or a thread. ``server.machines`` has the tasks that drive them:
 the router, the leader, the rollout of versions, and queries.
 
 One command, ``await db.call(Shop.buy, 2)``, takes this path:
 
-1. The client encodes the arguments (``values.arguments``), and a member routes the request to the leader.
+1. The client encodes the arguments (``net.values.arguments``), and a member routes the request to the leader.
 2. ``evaluator.call_runner`` finds the method in the class's ``classes.definition``. If ``calls.sessions`` or
    ``calls.idempotency`` has the outcome of an earlier try, the caller gets that outcome.
 3. ``calls.transaction`` runs the method, as it runs all of a user's commands and queries. The method
    reads rows through ``rows.table``, and ``evolution.conversion`` converts those of earlier classes.
-4. ``values.codec`` encodes each changed value, and rejects one that would be read back as another value.
+4. ``net.values.codec`` encodes each changed value, and rejects one that would be read back as another value.
 5. ``evaluator.entry`` adds the changed rows to the next log entry. If a job table has changed,
    ``jobs.dispatch`` assigns its jobs in the same entry.
 6. Raft replicates the entry, and each member applies it in ``core.machine_rows``, which runs no user code.

@@ -85,7 +85,7 @@ _MODULES: Final = {
     Component.AUTH: "core.auth net.server.auth net.server.services.auth",
     Component.ALARMS: "core.alarms core.state_hash net.background.corruption_check net.storage.quota",
     Component.MACHINES: "core.group core.machine_rows net.server.machines net.server.services.machine_ "
-                        "net.server.services.state_machines net.statemachine",
+                        "net.server.services.state_machines net.statemachine net.values",
     Component.V2: "core.v2 net.background.v2_expiry net.server.v2",
     Component.CLIENT: "net.client",
 }  # fmt: skip

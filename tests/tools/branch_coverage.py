@@ -30,9 +30,8 @@ _AREAS: Final[Mapping[str, str]] = {
     "net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
     "net/statemachine/standalone.py net/statemachine/admin/export_file.py": "",
     "net/statemachine/classes/class_checks.py net/statemachine/declare.py "
-    "net/statemachine/classes/definition.py net/statemachine/values/models.py": "class definitions",
-    "net/statemachine/values/constraints.py net/statemachine/values/records.py "
-    "net/statemachine/values/type_rules.py": "class definitions",
+    "net/statemachine/classes/definition.py net/values/models.py": "class definitions",
+    "net/values/constraints.py net/values/records.py net/values/type_rules.py": "class definitions",
     "core/raft/snapshot.py net/peers/snapshot*": "snapshots",
     "core/raft/initial_state.py core/wal/reader.py net/startup/recovery.py */startup_gate.py": "recovery",
     "core/raft/* net/replica/*": "Raft",

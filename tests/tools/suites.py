@@ -27,7 +27,7 @@ _BLOCKS: Final = "tests/net/client/blocks"
 _NEW_PYTHON_TESTS: Final = (
     "tests/sim/host_os/test_public_names.py tests/sim/host_os/test_new_python.py"
     " tests/sim/host_os/differential tests/net/statemachine/classes/test_class_checks.py"
-    " tests/net/statemachine/values/test_hints.py"
+    " tests/net/values/test_hints.py"
     " tests/sim/host_os/test_finalizers.py::test_objects_that_outlive_the_run_change_no_real_file"
 )
 _PACKAGE_TESTS: Final = ("servers", "clusters", "storage", "survey", "files", "locks")

@@ -139,7 +139,7 @@ net/statemachine/base.py:
   _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
-net/statemachine/values/codec.py:
+net/values/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   StoredModels.__contains__: No workload uses Pydantic, which is optional.
   _is_valid_without_exemptions: No workload uses Pydantic, which is optional.
@@ -215,7 +215,7 @@ net/statemachine/evolution/schema.py:
 net/statemachine/calls/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
-net/statemachine/values/shape.py:
+net/values/shape.py:
   _ShapeBuilder._check_base_conversions: The classes of the workloads are valid.
   as_plain: No stored value is invalid msgpack.
 net/statemachine/calls/subscriptions.py:

@@ -15,7 +15,7 @@ from tercet.net.statemachine.evolution.conversion import split_stamp
 from tercet.net.statemachine.evolution.readers import TableFormat, reader_codec
 from tercet.net.statemachine.evolution.schema import Mismatch
 from tercet.net.statemachine.rows.table import ItemCodec, OrderedItems
-from tercet.net.statemachine.values.round_trip import check_round_trip
+from tercet.net.values.round_trip import check_round_trip
 
 from .config import MirrorConfig
 

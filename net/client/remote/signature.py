@@ -17,22 +17,22 @@ from msgspec.structs import replace
 
 from tercet.core.remote.frames import VALUE_BYTES_MAX
 
-from ...statemachine.values import hints
-from ...statemachine.values.call_types import (
+from ...values import hints
+from ...values.call_types import (
     DESCRIPTION_BYTES_MAX,
     CallTypes,
     Description,
     read_description,
     shape_with_defaults,
 )
-from ...statemachine.values.codec import Codec, encode, preserve_offsets
-from ...statemachine.values.models import create_decoder, model_as_given
-from ...statemachine.values.names import misreading, places
-from ...statemachine.values.parts import fill_defaults
-from ...statemachine.values.round_trip import check_round_trip
-from ...statemachine.values.shape import Shape, as_plain, encode_default, shape_of
-from ...statemachine.values.type_rules import check_resolved, has_class_defaults, has_times, has_untyped_part
-from ...statemachine.values.unknown_attributes import (
+from ...values.codec import Codec, encode, preserve_offsets
+from ...values.models import create_decoder, model_as_given
+from ...values.names import misreading, places
+from ...values.parts import fill_defaults
+from ...values.round_trip import check_round_trip
+from ...values.shape import Shape, as_plain, encode_default, shape_of
+from ...values.type_rules import check_resolved, has_class_defaults, has_times, has_untyped_part
+from ...values.unknown_attributes import (
     Typed,
     remove_attributes,
     unknown_attributes,

@@ -28,8 +28,8 @@ from tercet.net.statemachine.evolution.schema import Schema
 from tercet.net.statemachine.jobs.stored import INCONSISTENT_ROWS, StoredJobs, stored_job_tables
 from tercet.net.statemachine.rows.layout import SCHEMAS, Rows
 from tercet.net.statemachine.rows.table_keys import decode_key
-from tercet.net.statemachine.values.codec import encode
-from tercet.net.statemachine.values.shape import TABLE
+from tercet.net.values.codec import encode
+from tercet.net.values.shape import TABLE
 from tercet.net.world import Compute
 
 #: The most rows of a table that one response names.

@@ -22,6 +22,7 @@ from tercet.core.group import Group
 from tercet.core.machine_rows import ALL_MACHINES, EVENT_FLOORS, backend_key
 from tercet.core.revision_raise import TARGET_MAX
 
+from ...values.shape import Shape
 from ..evolution.schema import Schema
 from ..rows.event_log import highest_number
 from ..rows.layout import (
@@ -37,7 +38,6 @@ from ..rows.layout import (
     short_key,
 )
 from ..rows.timers import TimerQueue
-from ..values.shape import Shape
 from .operations import Operation
 
 _EVENT_TYPES: Final = "/event-types"

@@ -22,6 +22,8 @@ from tercet.core.mvcc.incremental import Pace, Steps
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.codec import encode
+from ...values.shape import TABLE
 from ..calls.subscriptions import SUBSCRIPTIONS, positions
 from ..deployment.rewrite import locate_values, rewrite_position
 from ..evolution.conversion import split_stamp
@@ -41,8 +43,6 @@ from ..rows.layout import (
     stored_time,
 )
 from ..rows.table_keys import decode_key
-from ..values.codec import encode
-from ..values.shape import TABLE
 from .job_descriptions import (
     UNIX_MS_MAX,
     add_able_workers,

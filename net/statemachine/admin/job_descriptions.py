@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.codec import encode
 from ..jobs.rates import is_too_early
 from ..jobs.rows import GroupRow, WorkerRow
 from ..jobs.status import JobStatus
 from ..jobs.stored import CancelledAttempt, StoredJobs
 from ..rows.layout import Time
-from ..values.codec import encode
 from .preview import preview
 
 UNIX_MS_MAX: Final = 253_402_300_799_999  # Fixed: a date, the end of the year 9999.

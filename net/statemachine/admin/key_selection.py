@@ -10,8 +10,8 @@ import msgspec
 
 from tercet.core.rpc_errors import RpcRejected, Status
 
+from ...values.shape import Shape
 from ..rows.table_keys import KeyCodec, key_type_of, text_prefix_range
-from ..values.shape import Shape
 
 #: The start and the stop of a scan.
 KeyRange: TypeAlias = tuple[bytes, bytes | None]

@@ -26,6 +26,7 @@ from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.codec import encode
 from ..calls.idempotency import check_imported_key_row, shift_imported_key_row
 from ..calls.subscriptions import SUBSCRIPTIONS, without_consumer
 from ..classes.fingerprints import reset_attempts
@@ -56,7 +57,6 @@ from ..rows.layout import (
 )
 from ..rows.table_keys import decode_key
 from ..rows.timers import TimerQueue
-from ..values.codec import encode
 from .operations import Operation, generation_of, groups_of, require_schema_row, stored_operations
 from .protocol import ROWS_MAX, SUPERSEDED
 

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from ..values.round_trip import NESTING_MAX
+from ...values.round_trip import NESTING_MAX
 
 #: Stands where the rest of a value is omitted.
 CUT: Final = "...(cut)"

@@ -15,15 +15,21 @@ import msgspec
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.arguments import by_name
+from ...values.codec import Codec, to_json
+from ...values.filled_attributes import NOTHING_LACKED, Filled, Lacked
+from ...values.shape import Shape
+from ...values.unknown_attributes import (
+    Typed,
+    Unknown,
+    default_as_json,
+    remove_attributes,
+    unknown_attributes,
+)
 from ..classes.definition import Definition, Function
 from ..declare import RENAME_ADVICE
 from ..errors import Failure
 from ..rows.layout import Rows, Write, is_scheduler_table
-from ..values.arguments import by_name
-from ..values.codec import Codec, to_json
-from ..values.filled_attributes import NOTHING_LACKED, Filled, Lacked
-from ..values.shape import Shape
-from ..values.unknown_attributes import Typed, Unknown, default_as_json, remove_attributes, unknown_attributes
 
 _PATH_CHARACTERS_MAX: Final = 200  # in a message
 

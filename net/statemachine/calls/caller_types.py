@@ -15,14 +15,14 @@ import msgspec
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description, read_description, reduced
+from ...values.filled_attributes import lacked_attributes
+from ...values.names import misreading, places, receiving_parameters
+from ...values.shape import Shape
 from ..classes.definition import Function
 from ..declare import RENAME_ADVICE
 from ..errors import Failure
 from ..evolution.schema import Schema, event_label, last_version
-from ..values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description, read_description, reduced
-from ..values.filled_attributes import lacked_attributes
-from ..values.names import misreading, places, receiving_parameters
-from ..values.shape import Shape
 from .attributes import BY_NAME, OtherCaller, unavailable
 from .requests import Calls
 

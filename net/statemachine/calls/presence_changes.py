@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from ...values.codec import to_json
 from ..classes.definition import Definition
 from ..rows.layout import PendingRows, Timer
 from ..rows.timers import TimerQueue
-from ..values.codec import to_json
 
 
 def store_change(

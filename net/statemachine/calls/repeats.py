@@ -13,19 +13,19 @@ from typing import Any
 
 import msgspec
 
-from ..classes.definition import Definition
-from ..errors import Failure
-from ..values.arguments import by_name
-from ..values.call_types import Description
-from ..values.names import ANY, misreading, receiving_parameters
-from ..values.shape import Shape
-from ..values.unknown_attributes import (
+from ...values.arguments import by_name
+from ...values.call_types import Description
+from ...values.names import ANY, misreading, receiving_parameters
+from ...values.shape import Shape
+from ...values.unknown_attributes import (
     Typed,
     add_absent_attributes,
     default_as_json,
     remove_attributes,
     unknown_attributes,
 )
+from ..classes.definition import Definition
+from ..errors import Failure
 from .attributes import unavailable
 from .caller_types import description_of_caller
 from .requests import Calls

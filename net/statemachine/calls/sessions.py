@@ -24,9 +24,9 @@ import msgspec
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from ...values.codec import encode
 from ..errors import Failure
 from ..rows.layout import SESSIONS, PendingRows
-from ..values.codec import encode
 from .requests import Calls
 
 #: A session expires after this much replicated time without a command.

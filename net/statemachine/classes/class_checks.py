@@ -26,13 +26,13 @@ from uuid import UUID
 
 import msgspec
 
+from ...values.hints import signature
+from ...values.models import create_decoder
+from ...values.parts import FROZEN_DICT
+from ...values.records import record_of
+from ...values.type_rules import check_resolved, reject_omitted_defaults
 from ..declare import Field, FieldOptions, Method
 from ..rows.table import Table
-from ..values.hints import signature
-from ..values.models import create_decoder
-from ..values.parts import FROZEN_DICT
-from ..values.records import record_of
-from ..values.type_rules import check_resolved, reject_omitted_defaults
 
 #: Values of these types hold no state of an application.
 _STATELESS_TYPES: Final = (

@@ -6,7 +6,7 @@ from typing import Final
 
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from ..values.shape import UNION, Shape
+from ...values.shape import UNION, Shape
 from .definition import Function
 
 #: The kinds of shapes whose JSON is a string.

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from ...values.codec import Codec, encode
+from ...values.shape import TABLE, Shape, as_plain
 from ..calls.inner_commands import RunAbandoned
 from ..calls.transaction import Outcome, Transaction
 from ..evolution.compatibility import contents_of, merged_commands, merged_events
@@ -20,8 +22,6 @@ from ..evolution.enums import enum_problem
 from ..evolution.schema import Contents, Migration, Plan, Schema, Stored, merge_conversions
 from ..rows.layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
 from ..rows.table_keys import decode_key
-from ..values.codec import Codec, encode
-from ..values.shape import TABLE, Shape, as_plain
 
 #: A dict that becomes a table may write this many times the limit, because its keys take more space as rows.
 _MOVE_WRITE_LIMIT_FACTOR: Final = 4

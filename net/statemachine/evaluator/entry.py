@@ -8,13 +8,13 @@ from typing import Final
 from tercet.core.machine_rows import Fence, MachineRows, Writes
 from tercet.core.rpc_errors import NO_SPACE
 
+from ...values.codec import encode
 from ...world import Interrupted
 from ..calls.transaction import Outcome, Scope, Transaction
 from ..classes.definition import Definition
 from ..errors import Failure
 from ..rows.layout import TIME, PendingRows, Write, stored_time
 from ..rows.timers import TimerQueue
-from ..values.codec import encode
 from . import LARGE_FIELD_BYTES
 from .batch import Batch
 from .quota import exceeds_quota

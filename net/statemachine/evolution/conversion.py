@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from ..values.call_types import present_names
-from ..values.codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
-from ..values.shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
+from ...values.call_types import present_names
+from ...values.codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
+from ...values.shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 from .schema import Migration, Stored
 
 _STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte

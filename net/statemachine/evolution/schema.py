@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
+from ...values.call_types import Description, describe
+from ...values.shape import TABLE, UNION, VERSION_MAX, Shape
 from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field, is_scheduler_table
-from ..values.call_types import Description, describe
-from ..values.shape import TABLE, UNION, VERSION_MAX, Shape
 from .enums import enum_problem, has_numbered_enum
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.

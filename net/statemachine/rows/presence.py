@@ -12,7 +12,7 @@ import msgspec
 
 from tercet.core.group import Group
 
-from ..values.codec import StoredModels
+from ...values.codec import StoredModels
 from .layout import Write
 from .table import ItemCodec, ReadOnlyTable, Table
 

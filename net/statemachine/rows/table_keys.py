@@ -38,7 +38,7 @@ from msgspec import inspect as types
 
 from tercet.core.machine_rows import KEY_BYTES_MAX
 
-from ..values.shape import INT_KEY, Shape
+from ...values.shape import INT_KEY, Shape
 
 _Encoder: TypeAlias = Callable[[Any], bytes]
 

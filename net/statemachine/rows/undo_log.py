@@ -15,8 +15,8 @@ from operator import is_
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from ..values.parts import FROZEN_DICT
-from ..values.records import record_of
+from ...values.parts import FROZEN_DICT
+from ...values.records import record_of
 from .table import Table
 
 _MISSING: Final[Any] = object()

@@ -11,7 +11,7 @@ from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.classes.definition import definition_of
-from tercet.net.statemachine.values.arguments import json_decoder_for
+from tercet.net.values.arguments import json_decoder_for
 from tercet.sim.faults.operator import call_unary
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

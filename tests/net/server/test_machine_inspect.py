@@ -26,7 +26,7 @@ from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import Plan, Schema
 from tercet.net.statemachine.rows.layout import SCHEMAS, TIME, Time, Timer, event_key
 from tercet.net.statemachine.rows.table_keys import KeyCodec
-from tercet.net.statemachine.values.shape import shape_of, table_shape
+from tercet.net.values.shape import shape_of, table_shape
 from tercet.sim.faults.operator import call_unary
 
 from tests.support.core.steps import calls_per_step

@@ -171,7 +171,7 @@ CROSSINGS = {
     "result": Crossing(get_result, "statemachine/calls/caller_types client/state_machines"),
     "stored result": Crossing(repeat_key, "statemachine/calls/repeats client/state_machines"),
     "event": Crossing(subscribe, "statemachine/calls/caller_types client/state_machines"),
-    "error": Crossing(catch_error, "statemachine/values/error_attributes"),
+    "error": Crossing(catch_error, "values/error_attributes"),
     "job": Crossing(work, "statemachine/jobs/transfer client/recipes/work/worker", may_ignore=False),
     "mirrored row": Crossing(mirror, "statemachine/evolution/readers client/mirror/state"),
     "key of spread": Crossing(spread, "statemachine/evolution/readers client/recipes/spread/table_view"),

@@ -13,7 +13,7 @@ from tercet.net.statemachine.evolution.schema import Schema, Stored
 from tercet.net.statemachine.jobs.rows import WorkerRow
 from tercet.net.statemachine.rows.layout import SCHEMAS
 from tercet.net.statemachine.rows.table_keys import KeyCodec
-from tercet.net.statemachine.values.shape import Shape
+from tercet.net.values.shape import Shape
 
 
 def next_writes(

@@ -96,9 +96,9 @@ AREAS: Final = {
     ),
     "evolution": Area(
         "net/statemachine/calls/attributes.py net/statemachine/calls/*_types.py"
-        " net/statemachine/values/names.py net/statemachine/calls/repeats.py"
-        " net/statemachine/values/call_types.py net/statemachine/values/round_trip.py"
-        " net/statemachine/values/*_attributes.py net/server/machines/joins.py"
+        " net/values/names.py net/statemachine/calls/repeats.py"
+        " net/values/call_types.py net/values/round_trip.py"
+        " net/values/*_attributes.py net/server/machines/joins.py"
         " net/server/machines/rollout.py net/statemachine/evolution net/statemachine/calls/idempotency.py"
         " net/statemachine/calls/transaction.py net/statemachine/evaluator/call_runner.py",
         "tests/net/statemachine/test_*.py tests/net/statemachine/[!j]*/test_*.py tests/net/server/machines",

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.mirror.config import mirror_config
 from tercet.net.client.mirror.draft import Draft
 from tercet.net.server.services import machine_table_keys
-from tercet.net.statemachine.values.codec import encode
+from tercet.net.values.codec import encode
 
 from tests.support.net.client.mirror import Flags
 

@@ -16,7 +16,7 @@ from tercet.jepsen_like.workloads.features.machines.releases import ItemC, Stock
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import Migration, Stored
 from tercet.net.statemachine.rows.layout import EVENTS, TIMERS, Event, Timer
-from tercet.net.statemachine.values.shape import Shape, shape_of, table_shape
+from tercet.net.values.shape import Shape, shape_of, table_shape
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.statemachine.service import send

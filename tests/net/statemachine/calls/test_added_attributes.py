@@ -20,7 +20,7 @@ from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
-from tercet.net.statemachine.values.call_types import shape_with_defaults
+from tercet.net.values.call_types import shape_with_defaults
 
 from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.callers import typed_call

@@ -18,9 +18,9 @@ from tercet.net.server.services.state_machines import _groups_of
 from tercet.net.statemachine.calls import caller_types
 from tercet.net.statemachine.calls.caller_types import TYPES_NEEDED, subscriber_failure
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
-from tercet.net.statemachine.values.call_types import DESCRIPTION_BYTES_MAX, Description
-from tercet.net.statemachine.values.names import ANY
-from tercet.net.statemachine.values.shape import UNION, Shape
+from tercet.net.values.call_types import DESCRIPTION_BYTES_MAX, Description
+from tercet.net.values.names import ANY
+from tercet.net.values.shape import UNION, Shape
 
 from tests.support.net.statemachine.callers import calls_of
 from tests.support.net.statemachine.harness import Harness

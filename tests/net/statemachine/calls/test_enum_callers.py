@@ -21,7 +21,7 @@ from tercet.net.statemachine.calls.caller_types import subscriber_failure
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.rows.layout import SCHEMAS
-from tercet.net.statemachine.values.call_types import describe
+from tercet.net.values.call_types import describe
 
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.calls.requests import IDEMPOTENCY_KEY_BYTES_MAX
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import Schema, Stored
-from tercet.net.statemachine.values.shape import Shape
+from tercet.net.values.shape import Shape
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.statemachine.service import send

@@ -15,7 +15,7 @@ from tercet.net.statemachine.calls.requests import Calls, Options
 from tercet.net.statemachine.calls.sessions import DROPPED
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evolution.schema import PAST_DESCRIPTIONS_MAX
-from tercet.net.statemachine.values.call_types import CallTypes
+from tercet.net.values.call_types import CallTypes
 
 from tests.support.net.statemachine.callers import typed_call
 from tests.support.net.statemachine.edits import enum

@@ -19,7 +19,7 @@ from tercet.net.statemachine.calls.sessions import DROPPED
 from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
 from tercet.net.statemachine.evaluator import call_runner
 from tercet.net.statemachine.evaluator.batch import Progress
-from tercet.net.statemachine.values.arguments import arguments_to_stable_json
+from tercet.net.values.arguments import arguments_to_stable_json
 
 from tests.support.net.statemachine.harness import Harness
 

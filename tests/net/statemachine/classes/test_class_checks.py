@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tercet import StateMachine, command, query
-from tercet.net.statemachine.values.arguments import arguments_to_stable_json
+from tercet.net.values.arguments import arguments_to_stable_json
 
 from tests.support.net.statemachine.harness import Harness
 

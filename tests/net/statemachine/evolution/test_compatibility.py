@@ -23,7 +23,7 @@ from tercet.net.statemachine.declare import transaction_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evolution.schema import Schema
 from tercet.net.statemachine.rows.layout import PendingRows, Timer
-from tercet.net.statemachine.values.shape import Shape
+from tercet.net.values.shape import Shape
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 

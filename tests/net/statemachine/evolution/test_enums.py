@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values import shape
+from tercet.net.values import shape
 
 from tests.support.net.statemachine.edits import (
     KEY_PLACES,

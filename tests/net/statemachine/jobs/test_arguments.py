@@ -17,7 +17,7 @@ from tercet.net.statemachine.admin.preview import preview
 from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.jobs.scheduler import Ending
-from tercet.net.statemachine.values.codec import encode
+from tercet.net.values.codec import encode
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.job_leader import join, queue_with, report_all, stored

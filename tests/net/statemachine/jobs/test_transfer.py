@@ -13,7 +13,7 @@ import tercet
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.jobs.methods import FETCH_BYTES
 from tercet.net.statemachine.jobs.transfer import JobFormat, why_unreadable
-from tercet.net.statemachine.values.shape import shape_of
+from tercet.net.values.shape import shape_of
 
 from tests.support.net.statemachine.harness import Harness
 from tests.support.net.statemachine.job_leader import join, stored

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tercet.net.statemachine.calls.caller_types import TYPES_NEEDED
 from tercet.net.statemachine.calls.requests import Calls, Options
 from tercet.net.statemachine.classes.definition import definition_of
-from tercet.net.statemachine.values.arguments import encode_arguments
+from tercet.net.values.arguments import encode_arguments
 
 from .harness import Harness
 

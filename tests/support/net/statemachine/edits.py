@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 import tercet
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.values.codec import to_json
-from tercet.net.statemachine.values.models import create_decoder
+from tercet.net.values.codec import to_json
+from tercet.net.values.models import create_decoder
 
 from .harness import Harness
 from .releases import Table, release, run

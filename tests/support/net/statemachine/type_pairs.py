@@ -11,7 +11,7 @@ from uuid import UUID
 
 import msgspec
 
-from tercet.net.statemachine.values.records import record_of
+from tercet.net.values.records import record_of
 
 from .edits import Typed, enum
 

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import encode_arguments
+from tercet.net.values.arguments import encode_arguments
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import arguments_to_json
-from tercet.net.statemachine.values.codec import Codec, encode
-from tercet.net.statemachine.values.constraints import has_only_constraints
-from tercet.net.statemachine.values.round_trip import check_round_trip
+from tercet.net.values.arguments import arguments_to_json
+from tercet.net.values.codec import Codec, encode
+from tercet.net.values.constraints import has_only_constraints
+from tercet.net.values.round_trip import check_round_trip
 
 DEFAULT_TAGS = ["new"]
 

@@ -16,7 +16,7 @@ from tercet.net.statemachine.calls.caller_types import compare_caller, subscribe
 from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.values.call_types import (
+from tercet.net.values.call_types import (
     DESCRIPTION_BYTES_MAX,
     CallTypes,
     Description,
@@ -25,8 +25,8 @@ from tercet.net.statemachine.values.call_types import (
     reduced,
     shape_with_defaults,
 )
-from tercet.net.statemachine.values.names import ANY
-from tercet.net.statemachine.values.shape import UNION, Shape, shape_of
+from tercet.net.values.names import ANY
+from tercet.net.values.shape import UNION, Shape, shape_of
 
 from tests.support.net.statemachine.edits import enum
 from tests.support.net.statemachine.releases import conversion, release

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_ty
 import msgspec
 from msgspec import NODEFAULT
 
-from ...common.optional_libraries import require_recent
+from ..common.optional_libraries import require_recent
 from .hints import own_annotations
 
 

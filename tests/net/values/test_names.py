@@ -14,9 +14,9 @@ import pydantic
 import pytest
 from msgspec.structs import replace
 
-from tercet.net.statemachine.values.call_types import reduced
-from tercet.net.statemachine.values.names import ANY, misreading, receiving_parameters
-from tercet.net.statemachine.values.shape import Shape, shape_of
+from tercet.net.values.call_types import reduced
+from tercet.net.values.names import ANY, misreading, receiving_parameters
+from tercet.net.values.shape import Shape, shape_of
 
 from tests.support.net.statemachine.edits import WRAPPERS, enum
 from tests.support.net.statemachine.type_pairs import FAMILIES, arrives_equal

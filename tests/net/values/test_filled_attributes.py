@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from tercet.net.statemachine.values.call_types import reduced, shape_with_defaults
-from tercet.net.statemachine.values.filled_attributes import Filled, Lacked, lacked_attributes
-from tercet.net.statemachine.values.names import places
+from tercet.net.values.call_types import reduced, shape_with_defaults
+from tercet.net.values.filled_attributes import Filled, Lacked, lacked_attributes
+from tercet.net.values.names import places
 
 
 def struct(names: str, **options: Any) -> Any:

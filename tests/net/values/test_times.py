@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import encode_arguments
+from tercet.net.values.arguments import encode_arguments
 
 from tests.support.net.statemachine.edits import VALUE_PLACES, WRAPPERS, Store, Typed
 from tests.support.net.statemachine.harness import Harness

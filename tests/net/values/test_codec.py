@@ -5,7 +5,7 @@ from math import nan
 import msgspec
 import pytest
 
-from tercet.net.statemachine.values.round_trip import check_round_trip
+from tercet.net.values.round_trip import check_round_trip
 
 
 class Box(msgspec.Struct):

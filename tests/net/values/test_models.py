@@ -19,8 +19,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 import tercet
 from tercet.net.statemachine.errors import Failure, typed_error_of
-from tercet.net.statemachine.values.codec import Codec
-from tercet.net.statemachine.values.shape import shape_of
+from tercet.net.values.codec import Codec
+from tercet.net.values.shape import shape_of
 
 from tests.support.net.statemachine.harness import Harness
 

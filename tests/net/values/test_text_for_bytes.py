@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import encode_arguments, json_decoder_for
-from tercet.net.statemachine.values.codec import to_json
+from tercet.net.values.arguments import encode_arguments, json_decoder_for
+from tercet.net.values.codec import to_json
 
 from tests.support.net.statemachine.edits import VALUE_PLACES, Store, Typed
 from tests.support.net.statemachine.harness import Harness

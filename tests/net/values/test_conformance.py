@@ -15,10 +15,10 @@ import pydantic
 import pytest
 
 import tercet
-from tercet.net.statemachine.values.arguments import arguments_to_stable_json, encode_arguments
-from tercet.net.statemachine.values.codec import Codec
-from tercet.net.statemachine.values.records import RecordKind, record_of
-from tercet.net.statemachine.values.shape import shape_of
+from tercet.net.values.arguments import arguments_to_stable_json, encode_arguments
+from tercet.net.values.codec import Codec
+from tercet.net.values.records import RecordKind, record_of
+from tercet.net.values.shape import shape_of
 
 from tests.support.net.pairs import diagonal
 from tests.support.net.statemachine.edits import VALUE_PLACES, Store, Typed, deploy_edit

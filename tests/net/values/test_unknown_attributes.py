@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from tercet.net.statemachine.values.call_types import reduced, shape_with_defaults
-from tercet.net.statemachine.values.unknown_attributes import Typed, default_as_json, unknown_attributes
+from tercet.net.values.call_types import reduced, shape_with_defaults
+from tercet.net.values.unknown_attributes import Typed, default_as_json, unknown_attributes
 
 OLD: list[Any] = [("enabled", bool)]
 NEW: list[Any] = [*OLD, ("added", int, 5)]
