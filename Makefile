@@ -25,7 +25,7 @@ LOWEST_TESTS := tests/net/real tests/net/storage tests/net/statemachine tests/ne
 	tests/net/server/auth/test_jwt.py tests/net/tls/test_pem.py tests/net/proxies/dns/test_zone.py \
 	tests/net/client/bridges/test_asyncio_bridge.py tests/sim/search/test_simulate.py
 # Only these costly tests notice an AnyIO that is too old.
-LOWEST_COSTLY_TESTS := tests/net/client/test_spread_on_asyncio.py
+LOWEST_COSTLY_TESTS := tests/net/client/recipes/spread/test_spread_on_asyncio.py
 # This test uses every core until it ends, so it runs alone. Next to other tests, both would take longer.
 SATURATING_TEST := tests/e2e/calls/test_call_flood.py
 # The newest release, on which `make nightly` checks what differs between releases, such as asyncio's cancellation.

@@ -7,13 +7,13 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from tercet.core.wire.services import PARTIAL_RESULTS
-from tercet.net.client.observe import Observer
+from tercet.net.client.keys.observe import Observer
+from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.rpc import Compare, RpcClient
 from tercet.net.client.rpc.channel import GrpcChannel
 from tercet.net.client.rpc.reads import QueryKind
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.rpc.values import GetResult
-from tercet.net.client.transaction import Transaction
 
 from .mutation import Mutation, replaced
 

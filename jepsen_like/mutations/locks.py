@@ -11,8 +11,8 @@ import trio
 
 from tercet.core.mvcc import pagination, ranges
 from tercet.core.mvcc.record import Record, make_record, without_value
-from tercet.net.client import lease
-from tercet.net.client.recipes import mutex, ownership
+from tercet.net.client.holding import lease, ownership
+from tercet.net.client.recipes import mutex
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import Get
 

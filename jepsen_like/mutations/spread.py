@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from tercet.core.assignment import Candidate
-from tercet.net.client.lease import Lease
+from tercet.net.client.holding.lease import Lease
 from tercet.net.client.recipes.spread import view
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.spread.participant import Participant

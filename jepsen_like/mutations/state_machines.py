@@ -10,9 +10,9 @@ from typing import Any
 from tercet.core.command import ApplyResult
 from tercet.core.machine_rows import MachineRows, Writes
 from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
+from tercet.net.client.machines.state_machines import NamedSubscription, Subscription
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
-from tercet.net.client.state_machines import NamedSubscription, Subscription
 from tercet.net.replica.requests import Requests
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries

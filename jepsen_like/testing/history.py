@@ -30,7 +30,7 @@ import trio
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError
 from tercet.core.suggest import unknown_name_message
-from tercet.net.client.method_rejections import is_raised_by_method
+from tercet.net.client.machines.method_rejections import is_raised_by_method
 from tercet.net.client.remote.method import RemoteMethod
 from tercet.net.statemachine.base import StateMachine, has_used_time
 from tercet.net.statemachine.declare import Method

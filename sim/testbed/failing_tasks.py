@@ -14,7 +14,7 @@ from typing import Final
 
 from tercet.core.errors import OutcomeUnknown, Unavailable
 from tercet.core.rpc_errors import DatabaseFull
-from tercet.net.client.conflict import Conflict
+from tercet.net.client.holding.conflict import Conflict
 from tercet.net.client.recipes.task_errors import describe_error
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import TaskAttempt

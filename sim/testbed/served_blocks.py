@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any
 
 from tercet.core.errors import TercetError
-from tercet.net.client.remote.interface import Remote
+from tercet.net.client.remote.interface import ClientEndpoints
 from tercet.net.client.remote.method import service_of
 from tercet.net.client.remote.registration import Registration
 
@@ -25,20 +25,20 @@ def report_served_blocks(on_serve: Callable[[], None]) -> Iterator[None]:
 
     def serve(
         original: Callable[..., Any],
-        remote: Remote,
+        remote: ClientEndpoints,
         side: object,
         target: object,
         key: str | None,
         *rest: Any,
     ) -> Any:
-        """Stand in for ``Remote.serve``, which the clients on Trio and on asyncio share."""
+        """Stand in for ``ClientEndpoints.serve``, which the clients on Trio and on asyncio share."""
         inner = original(remote, side, target, key, *rest)
         if running_host() is None:  # a fixture's thread is not part of the run
             return inner
         on_serve()
         return _Block(inner, service_of(type(target)), remote.own_key if key is None else key)
 
-    with wrapped(Remote, "serve", serve), wrapped(Registration, "lose", _lose):
+    with wrapped(ClientEndpoints, "serve", serve), wrapped(Registration, "lose", _lose):
         yield
 
 

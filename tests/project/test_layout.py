@@ -40,10 +40,10 @@ NOT_DRIVERS = {
     "net/client/bridges/blocking_bridge.py",
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",
-    "net/client/fencing.py",  # it needs the real process ID to detect a fork
-    "net/client/lifespan.py",  # these three stop the program's own process
-    "net/client/web_server.py",
-    "net/client/web_worker.py",
+    "net/client/holding/fencing.py",  # it needs the real process ID to detect a fork
+    "net/client/web/lifespan.py",  # these three stop the program's own process
+    "net/client/web/web_server.py",
+    "net/client/web/web_worker.py",
     "net/real/client_world.py",
     "net/real/bind_errors.py",
     "net/real/thread_pool.py",

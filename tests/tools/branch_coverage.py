@@ -27,7 +27,7 @@ from tercet import core
 _AREAS: Final[Mapping[str, str]] = {
     "net/config/member_config.py": "rest of net",
     "core/etcd/* core/wire/proto/* net/cli/* net/config/* net/proxies/* net/real/* net/tls/* "
-    "net/embed/* net/client/bridges/* net/client/sync.py net/common/portable.py "
+    "net/embed/* net/client/bridges/* net/common/portable.py "
     "net/statemachine/standalone.py net/statemachine/admin/export_file.py": "",
     "net/statemachine/classes/class_checks.py net/statemachine/declare.py "
     "net/statemachine/classes/definition.py net/values/models.py": "class definitions",

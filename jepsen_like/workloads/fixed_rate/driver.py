@@ -17,9 +17,9 @@ from tercet.jepsen_like.history.load import (
 )
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
+from tercet.net.client.machines.state_machines import EVENTS
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
-from tercet.net.client.state_machines import EVENTS
 from tercet.net.embed.in_process import StreamingCall, UnaryCall
 from tercet.sim.faults.operator import LOGIN
 

@@ -11,7 +11,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
-from tercet.net.client.transaction import Transaction
+from tercet.net.client.keys.transaction import Transaction
 from tercet.net.config.member_config import SharedLimits
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query

@@ -1,4 +1,4 @@
-"""The ``Loop`` of an endpoint on asyncio. A call runs on that loop, and waits for no other thread.
+"""The ``ApplicationLoop`` of an endpoint on asyncio. A call runs on that loop, and waits for no other thread.
 
 The client's Trio thread keeps the served keys and dials the links. It then hands the socket of a link to the
 asyncio loop. A link without a socket, such as that to an embedded member, stays on Trio, and its bytes cross
@@ -215,7 +215,7 @@ class _CrossingLink:
 
 
 class AsyncioLoop:
-    """See ``Loop``.
+    """See ``ApplicationLoop``.
 
     Args:
         on_end: Called on Trio once the client or the asyncio loop is closed.
@@ -260,7 +260,7 @@ class AsyncioLoop:
             self._driver.tick()
 
     async def run_link(self, pipe: Pipe, retired: trio.Event, shortcut_to: int) -> None:
-        """As in ``Loop``."""
+        """As in ``ApplicationLoop``."""
         on_retired = partial(self._bridge.on_trio, retired.set)
         connection = detached(pipe.connection) if isinstance(pipe, ConnectionPipe) else None
         if connection is None:
@@ -308,7 +308,7 @@ class AsyncioLoop:
         return asyncio.sleep(0)
 
     def before_item(self, buffered: int) -> Awaitable[None]:
-        """As in ``Loop``. Like a watch, a stream with a backlog yields only now and then."""
+        """As in ``ApplicationLoop``. Like a watch, a stream with a backlog yields only now and then."""
         if asyncio._get_running_loop() is not self._loop:
             raise RuntimeError("this stream was opened on another event loop, and can be used only there")
         if buffered % ITEMS_PER_YIELD and self._now() < self._busy_until:
@@ -324,7 +324,7 @@ class AsyncioLoop:
         return asyncio.sleep(seconds)
 
     def wait(self, owner: Waitable) -> Awaitable[None]:
-        """As in ``Loop``."""
+        """As in ``ApplicationLoop``."""
         if owner.waiters:  # a reader that polls with a timeout leaves a cancelled future each time
             owner.waiters[:] = [waiter for waiter in owner.waiters if not waiter.done()]
         future: asyncio.Future[None] = self._loop.create_future()
@@ -332,7 +332,7 @@ class AsyncioLoop:
         return future
 
     async def wait_shielded(self, owner: Waitable, is_done: Callable[[], bool]) -> None:
-        """As in ``Loop``."""
+        """As in ``ApplicationLoop``."""
         if is_done() or not self.is_running_here():
             return
         cancellation: asyncio.CancelledError | None = None

@@ -8,7 +8,7 @@ import trio
 
 from tercet.core.errors import TercetError
 
-from ..observe import Observer
+from ..keys.observe import Observer
 from ..rpc.client import RpcClient
 from .config import MirrorConfig, check_age_limit
 from .follower import Follower

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
-from ..conflict import write_if
-from ..encoding import Reader, encode, prefix_span, reader_of
-from ..local_copy import DerivedCopy
-from ..observe import Observer
+from ..holding.conflict import write_if
+from ..keys.local_copy import DerivedCopy
+from ..keys.observe import Observer
+from ..keys.values import key_value_of
 from ..rpc.client import RpcClient
+from ..rpc.encoding import Reader, encode, prefix_span, reader_of
 from ..rpc.values import KeyValue, Put
-from ..values import key_value_of
 from .mutex import LockHandle, WaitQueue, is_contender
 
 

@@ -16,7 +16,7 @@ from tercet.core.errors import TercetError
 
 from ...common.tasks import in_background
 from ...connections.backoff import Backoff
-from ..observe import is_transient
+from ..keys.observe import is_transient
 from ..rpc.client import RpcClient
 from .mutex import RECHECK_SECONDS
 

@@ -16,10 +16,10 @@ from tercet.net.connections.backoff import Backoff
 from ..bridges.trio_thread import ClientClosed
 from ..rpc.errors import rpc_error
 from .directory import Directory, Route
-from .driver import Driver
+from .driver import EndpointDriver
 from .failure import RemoteError, raise_failure
 from .method import RemoteMethod
-from .registration import Keys
+from .registration import ServedKeys
 
 #: After one of these, the method has not started and never will, so the call may be sent again.
 _NOT_STARTED: Final = frozenset(
@@ -34,10 +34,10 @@ _FIRST_RETRY_SECONDS: Final = 0.005
 AnyMethod = RemoteMethod[..., Any, Any]
 
 
-class Calls:
+class CallSender:
     """The calls of one endpoint."""
 
-    def __init__(self, driver: Driver, keys: Keys) -> None:
+    def __init__(self, driver: EndpointDriver, keys: ServedKeys) -> None:
         self.driver = driver
         self.loop = driver.loop
         self._keys = keys

@@ -17,8 +17,8 @@ from tercet.core.remote.keys import Address, address_of, end_of, read_value, ser
 from tercet.net.connections.backoff import Backoff
 
 from ..bridges.trio_thread import ClientClosed
-from ..lease import LeaseLost
-from ..observe import is_transient
+from ..holding.lease import LeaseLost
+from ..keys.observe import is_transient
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterRestored, Compacted
 from ..rpc.values import KeyValue

@@ -27,7 +27,7 @@ from tercet.net.real.client_world import process_name
 
 from ..rpc.client import RpcClient
 from .attachment import Attachment
-from .loop import Loop, Writer
+from .loop import ApplicationLoop, Writer
 from .method import RemoteMethod
 from .metrics import MethodMetrics
 
@@ -35,7 +35,7 @@ LOGGER: Final = logging.getLogger("tercet.remote")
 
 
 class TaskRunner(Protocol):
-    """The part of ``Host`` that the driver calls."""
+    """The part of ``MethodRunner`` that the driver calls."""
 
     def start_tasks(self) -> None: ...
 
@@ -47,14 +47,14 @@ class _Wire(NamedTuple):
     on_retired: Callable[[], object]  # may be called more than once
 
 
-class Driver:
+class EndpointDriver:
     """One endpoint and its links. Only its loop may use it.
 
     Attributes:
         is_closed: The client was closed.
     """
 
-    def __init__(self, client: RpcClient, loop: Loop) -> None:
+    def __init__(self, client: RpcClient, loop: ApplicationLoop) -> None:
         secret = client.world.rng.stream("secret/endpoint").randbytes(16)
         self.client = client
         self.loop = loop

@@ -21,7 +21,7 @@ from ...statemachine.errors import (
     is_deliberate_rejection,
     typed_error_of,
 )
-from ..method_rejections import raise_for_method
+from ..machines.method_rejections import raise_for_method
 from ..recipes.task_errors import class_names, describe_error
 
 _FRAMES_MAX: Final = 30

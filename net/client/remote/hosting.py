@@ -19,7 +19,7 @@ from tercet.net.common.user_errors import exc_info_of
 from ..bridges.bridge import BUSY_SECONDS_MAX
 from ..recipes.mutex import LockHandle
 from ..recipes.task_errors import class_names, describe_error, is_bug
-from .driver import LOGGER, Driver
+from .driver import LOGGER, EndpointDriver
 from .failure import Failure, Kind, failure_of, refusal, withheld
 from .loop import TaskGroup
 from .method import RemoteMethod, remote_methods, service_of
@@ -104,10 +104,10 @@ def _bind(kind: type, declaration: bytes) -> _Binding | Failure:
         return refusal(f"the types cannot be compared: {describe_error(problem)}")
 
 
-class Host:
+class MethodRunner:
     """The instances of one endpoint."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: EndpointDriver) -> None:
         self.instances: dict[int, Instance] = {}  # by number
         self._driver = driver
         self._loop = driver.loop

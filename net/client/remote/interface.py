@@ -13,18 +13,18 @@ from tercet.core.remote.keys import Address, Tenure, address_of, check_key, end_
 from tercet.net.real.client_world import process_name
 
 from ...statemachine.jobs.options import check_seconds
-from ..fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
-from ..lease import check_ttl
+from ..holding.fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
+from ..holding.lease import check_ttl
 from ..recipes.mutex import Fence, LockHandle
 from ..recipes.work.attempt import Attempt
 from ..rpc.client import RpcClient
-from .calls import Calls
-from .driver import Driver
-from .hosting import Host, Instance
-from .loop import Loop
+from .calls import CallSender
+from .driver import EndpointDriver
+from .hosting import Instance, MethodRunner
+from .loop import ApplicationLoop
 from .method import remote_methods, service_of
 from .metrics import MethodMetrics, method_samples
-from .registration import InstanceHandle, Keys, Registration
+from .registration import InstanceHandle, Registration, ServedKeys
 from .target import Target
 
 if TYPE_CHECKING:
@@ -41,18 +41,18 @@ class _InstanceBlock(Block):
     """The body of a ``serve`` with a key. A further ``serve`` in it needs no ``held``."""
 
 
-class Side:
+class LoopEndpoint:
     """The calls and the instances of one loop."""
 
-    def __init__(self, client: RpcClient, keys: Keys, loop: Loop) -> None:
-        self.driver = Driver(client, loop)
-        self.calls = Calls(self.driver, keys)
-        self.host = Host(self.driver)
+    def __init__(self, client: RpcClient, keys: ServedKeys, loop: ApplicationLoop) -> None:
+        self.driver = EndpointDriver(client, loop)
+        self.calls = CallSender(self.driver, keys)
+        self.host = MethodRunner(self.driver)
         keys.endpoints.add(self.driver.endpoint.id)
         self.driver.start(self.host, self.calls.withdraw_moved)
 
 
-class Remote:
+class ClientEndpoints:
     """The state of one client for calls between processes. Any thread may use it.
 
     Args:
@@ -60,43 +60,51 @@ class Remote:
 
     Attributes:
         client: It opens the links, and holds the keys.
-        sides: By their loops.
+        by_loop: The endpoints, by their loops.
         own_key: The key under which the process serves if it names none.
     """
 
     def __init__(self, client: RpcClient, member_name: str) -> None:
-        self.sides: dict[Hashable, Side] = {}
+        self.by_loop: dict[Hashable, LoopEndpoint] = {}
         self.client = client
-        self._keys = Keys(client)
+        self._keys = ServedKeys(client)
         self._numbers = count(1)
-        self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of the sides that have ended
+        self._earlier_metrics = defaultdict[str, MethodMetrics](
+            MethodMetrics
+        )  # of the endpoints that have ended
         # Two containers on one host can have the same name and process ID.
         suffix = client.world.rng.stream("secret/endpoint").getrandbits(32)
         self.own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
         client.metrics.sources.append(self._samples)
 
-    def open_side(self, name: Hashable, loop: Loop) -> Side:
+    def open_endpoint(self, name: Hashable, loop: ApplicationLoop) -> LoopEndpoint:
         """On a loop that has no open endpoint: create one."""
-        self.forget_side(name)
-        side = self.sides[name] = Side(self.client, self._keys, loop)
-        return side
+        self.forget_local(name)
+        local = self.by_loop[name] = LoopEndpoint(self.client, self._keys, loop)
+        return local
 
-    def forget_side(self, name: Hashable) -> None:
+    def forget_local(self, name: Hashable) -> None:
         """On the client's loop: keep only the counters of an endpoint that has ended, if there is one."""
-        side = self.sides.pop(name, None)
-        if side is not None:
-            for method, metrics in list(side.driver.metrics.items()):
+        local = self.by_loop.pop(name, None)
+        if local is not None:
+            for method, metrics in list(local.driver.metrics.items()):
                 total = self._earlier_metrics[repr(method)]
                 total.add(metrics)
                 total.open_calls = total.open_tasks = 0
 
-    def at(self, side: Callable[[], Side], key: str) -> Target:
-        """See ``Client.at``. ``side`` returns the endpoint of the running loop."""
+    def at(self, local: Callable[[], LoopEndpoint], key: str) -> Target:
+        """See ``Client.at``. ``local`` returns the endpoint of the running loop."""
         check_key(key)
-        return Target(lambda: side().calls, key)
+        return Target(lambda: local().calls, key)
 
     def serve(
-        self, side: Callable[[], Side], target: object, key: str | None, held: Fence, ttl: int, grace: float
+        self,
+        local: Callable[[], LoopEndpoint],
+        target: object,
+        key: str | None,
+        held: Fence,
+        ttl: int,
+        grace: float,
     ) -> AbstractAsyncContextManager[Any]:
         """Check the arguments of ``Client.serve``, and return its block."""
         instance = Instance(target)
@@ -105,50 +113,50 @@ class Remote:
         if key is not None:
             check_key(key)
             instance.key = key
-            return self._serve_key(side, instance, held, _fence_of(held), ttl, grace)
+            return self._serve_key(local, instance, held, _fence_of(held), ttl, grace)
         if handle_of(held) is not None:
             raise TypeError("serve with `held` needs a key: without one, the instance outlasts any lock")
         for method in remote_methods(instance.kind).values():
             if method.takes_held:
                 raise TypeError(f"{method} takes `held`, so its instance must be served with a key")
         instance.key = self.own_key
-        return self._serve_process(side, instance, ttl, grace)
+        return self._serve_process(local, instance, ttl, grace)
 
-    def _address(self, side: Side, instance: Instance) -> Address:
-        return Address(instance.service, instance.key, side.driver.endpoint.id, next(self._numbers))
+    def _address(self, local: LoopEndpoint, instance: Instance) -> Address:
+        return Address(instance.service, instance.key, local.driver.endpoint.id, next(self._numbers))
 
     @asynccontextmanager
     async def _serve_key(
-        self, get_side: Callable[[], Side], instance: Instance, held: Any, fence: LockHandle | None, ttl: int,
-        grace: float,
+        self, get_local: Callable[[], LoopEndpoint], instance: Instance, held: Any, fence: LockHandle | None,
+        ttl: int, grace: float,
     ) -> AsyncIterator[LockHandle]:  # fmt: skip
-        side = get_side()
-        loop = side.driver.loop
-        address = self._address(side, instance)
+        local = get_local()
+        loop = local.driver.loop
+        address = self._address(local, instance)
         # The body's cleanup may be slow, but the calls must end with the key.
-        on_loss = partial(loop.from_client, partial(side.host.on_loss, instance))
+        on_loss = partial(loop.from_client, partial(local.host.on_loss, instance))
         registration = Registration(address, Tenure.KEY if fence is None else Tenure.HELD, fence, on_loss)
         async with loop.scope_on_client(self._keys.hold_key(registration, ttl)):
             instance.held = handle = InstanceHandle(registration) if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
-                async with side.host.hosting(address.instance, instance, grace):
+                async with local.host.hosting(address.instance, instance, grace):
                     yield handle
 
     @asynccontextmanager
     async def _serve_process(
-        self, get_side: Callable[[], Side], instance: Instance, ttl: int, grace: float
+        self, get_local: Callable[[], LoopEndpoint], instance: Instance, ttl: int, grace: float
     ) -> AsyncIterator[None]:
-        side = get_side()
-        address = self._address(side, instance)
+        local = get_local()
+        address = self._address(local, instance)
         async with (
-            side.driver.loop.scope_on_client(self._keys.hold_name(address, ttl)),
-            side.host.hosting(address.instance, instance, grace),
+            local.driver.loop.scope_on_client(self._keys.hold_name(address, ttl)),
+            local.host.hosting(address.instance, instance, grace),
         ):
             yield
 
     def _samples(self) -> Iterator[Sample | HistogramSample]:
-        sides = list(self.sides.values())
-        pairs = [pair for side in sides for pair in list(side.driver.metrics.items())]
+        by_loop = list(self.by_loop.values())
+        pairs = [pair for local in by_loop for pair in list(local.driver.metrics.items())]
         present = [(repr(method), metrics) for method, metrics in pairs]
         return method_samples([*self._earlier_metrics.items(), *present])
 

@@ -13,8 +13,8 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.connections.backoff import Backoff
 
-from ..lease import REVOKE_SECONDS, Lease, LeaseLost, cancel_on_loss, open_lease
-from ..observe import is_transient
+from ..holding.lease import REVOKE_SECONDS, Lease, LeaseLost, cancel_on_loss, open_lease
+from ..keys.observe import is_transient
 from ..rpc.client import RpcClient
 from ..rpc.values import Delete
 from .directory import Owner

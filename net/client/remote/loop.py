@@ -25,7 +25,7 @@ class Writer(Protocol):
 
 
 class Driven(Protocol):
-    """The part of ``Driver`` that its loop calls."""
+    """The part of ``EndpointDriver`` that its loop calls."""
 
     def add_link(self, writer: Writer, on_retired: Callable[[], object], shortcut_to: int) -> Link: ...
 
@@ -50,7 +50,7 @@ class TaskGroup(Protocol):
         """Cancel a task that has begun. With ``is_urgent``, only a shield lets its cleanup wait for long."""
 
 
-class Loop(Protocol):
+class ApplicationLoop(Protocol):
     """The event loop of the application. The *client's loop* is the same on Trio, and a thread on asyncio."""
 
     def start(self, driver: Driven, attach: Callable[[], Awaitable[None]]) -> None:

@@ -20,8 +20,8 @@ from tercet.net.common.tasks import in_background
 from tercet.net.connections.backoff import Backoff
 from tercet.net.real.client_world import process_name
 
-from ..conflict import Conflict, write_if
-from ..lease import Lease, LeaseLost, first_write
+from ..holding.conflict import Conflict, write_if
+from ..holding.lease import Lease, LeaseLost, first_write
 from ..recipes.mutex import LockHandle
 from ..recipes.task_errors import is_misconfigured
 from ..rpc.client import RpcClient
@@ -91,7 +91,7 @@ class InstanceHandle(LockHandle):
         return self._registration.lost
 
 
-class Keys:
+class ServedKeys:
     """The directories of one client, and the keys of its instances.
 
     Attributes:

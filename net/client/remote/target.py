@@ -13,9 +13,9 @@ from tercet.core.remote.caller import Call
 from tercet.core.remote.frames import Outcome
 
 from ...statemachine.declare import Method
-from ..batches import BatchedIterator
 from ..recipes.task_errors import describe_error
-from .calls import AnyMethod, Calls, outcome_label, raise_error_of
+from ..rpc.batches import BatchedIterator
+from .calls import AnyMethod, CallSender, outcome_label, raise_error_of
 from .method import RemoteMethod
 
 P = ParamSpec("P")
@@ -42,7 +42,7 @@ class Target:
         key: The key.
     """
 
-    def __init__(self, calls: Callable[[], Calls], key: str) -> None:
+    def __init__(self, calls: Callable[[], CallSender], key: str) -> None:
         self.key = key
         self._calls = calls
 
@@ -150,13 +150,15 @@ class Stream(BatchedIterator[R]):
             assert [number async for number in numbers] == [3, 2, 1]
     """
 
-    def __init__(self, calls: Callable[[], Calls], key: str, method: AnyMethod, arguments: bytes) -> None:
+    def __init__(
+        self, calls: Callable[[], CallSender], key: str, method: AnyMethod, arguments: bytes
+    ) -> None:
         super().__init__()
         self.key = key
         self.method = method
         self._get_calls = calls
         self._arguments: bytes | None = arguments  # None once it was entered
-        self._calls: Calls
+        self._calls: CallSender
         self._call: Call | None = None  # None outside its block
         self._reading: Any = None  # the batch whose items are in ``_batch``
         self._unreadable: Exception | None = None

@@ -1,4 +1,4 @@
-"""The ``Loop`` of an endpoint on Trio, which is also the client's loop."""
+"""The ``ApplicationLoop`` of an endpoint on Trio, which is also the client's loop."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def _run_in(scope: trio.CancelScope, run: Callable[[], Coroutine[Any, Any,
 
 
 class TrioLoop:
-    """See ``Loop``."""
+    """See ``ApplicationLoop``."""
 
     check_cancelled = staticmethod(trio.lowlevel.checkpoint_if_cancelled)
     check_start = check_cancelled
@@ -113,7 +113,7 @@ class TrioLoop:
         return self._client.world.clock.sleep(seconds)
 
     def wait(self, owner: Waitable) -> Awaitable[None]:
-        """As in ``Loop``. The caller must be protected from ``KeyboardInterrupt``."""
+        """As in ``ApplicationLoop``. The caller must be protected from ``KeyboardInterrupt``."""
         task = current_task()
         owner.waiters.append(task)
 
@@ -137,7 +137,7 @@ class TrioLoop:
 
     @asynccontextmanager
     async def open_group(self) -> AsyncIterator[_Nursery]:
-        """As in ``Loop``."""
+        """As in ``ApplicationLoop``."""
         # Not ``async with``, which would wrap an exception of the body in a group.
         manager = trio.open_nursery()
         nursery = await manager.__aenter__()

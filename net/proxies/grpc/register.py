@@ -15,11 +15,11 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.encoding import prefix_span, reader_of
-from tercet.net.client.local_copy import DictCopy
-from tercet.net.client.observe import Observer
+from tercet.net.client.keys.local_copy import DictCopy
+from tercet.net.client.keys.observe import Observer
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.encoding import prefix_span, reader_of
 from tercet.net.world import World
 
 RETRY_SECONDS: Final = 1.0

@@ -6,16 +6,16 @@ from typing import Any, Final
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.services import METHODS
-from tercet.net.client.observe import Observer
+from tercet.net.client.holding.ownership import OwnedKey
+from tercet.net.client.keys.observe import Observer
+from tercet.net.client.keys.transaction import Transaction
+from tercet.net.client.machines.state_machines import Subscription
 from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
-from tercet.net.client.recipes.ownership import OwnedKey
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.retry import RetryState
 from tercet.net.client.rpc.watch import Watch
-from tercet.net.client.state_machines import Subscription
-from tercet.net.client.transaction import Transaction
 
 from ...common.objects import Component, ObjectId
 from ...recording.timeline import Importance

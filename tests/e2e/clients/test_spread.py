@@ -17,7 +17,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client import lease
+from tercet.net.client.holding import lease
 from tercet.net.client.recipes.spread import pacer, participant
 
 from tests.support.e2e.etcd_servers import cluster_of, etcd_cases

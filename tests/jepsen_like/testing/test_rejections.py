@@ -9,7 +9,7 @@ import pytest
 
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.net.client.method_rejections import raise_for_method
+from tercet.net.client.machines.method_rejections import raise_for_method
 
 
 class Taken(tercet.Rejected):

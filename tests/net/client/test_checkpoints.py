@@ -20,7 +20,7 @@ from trio.testing import assert_checkpoints
 
 import tercet
 from tercet import UNFENCED
-from tercet.net.client.pages import Pages
+from tercet.net.client.keys.pages import Pages
 
 from tests.support.net.client.blocks.member import Ticked, Ticker
 from tests.support.net.client.mirror import Flags

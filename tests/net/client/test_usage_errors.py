@@ -13,9 +13,9 @@ import tercet
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client.client import rpc_client_of
+from tercet.net.client.keys.txn_builder import Key
 from tercet.net.client.recipes.barrier import PARTIES_MAX
 from tercet.net.client.recipes.registry import Registration
-from tercet.net.client.txn_builder import Key
 from tercet.net.statemachine.classes.definition import definition_of
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

@@ -13,9 +13,9 @@ from tercet.core.etcd.snapshot import Import
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.client import rpc_client_of
+from tercet.net.client.cluster.snapshot_download import download_snapshot
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import Compacted
-from tercet.net.client.snapshot_download import download_snapshot
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.membership.bootstrap import BootstrapError
 from tercet.net.startup.restore import RestoreOptions, restore

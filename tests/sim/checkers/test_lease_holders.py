@@ -13,7 +13,7 @@ from tests.support.plans import seeded_plan
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("module", ["lease", "rpc.lease"], ids=["grant", "renewal"])
+@pytest.mark.parametrize("module", ["holding.lease", "rpc.lease"], ids=["grant", "renewal"])
 def test_ttl_that_starts_late_is_reported(module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         f"tercet.net.client.{module}.trusted_until", lambda start, ttl: trusted_until(start + 0.001, ttl)
@@ -39,7 +39,7 @@ def test_body_that_starts_without_the_deadline_of_the_grant_is_reported(
     def without_deadline(*arguments: Any, alive_until: float, **options: Any) -> KeepAlive:
         return KeepAlive(*arguments, **options)
 
-    monkeypatch.setattr("tercet.net.client.lease.KeepAlive", without_deadline)
+    monkeypatch.setattr("tercet.net.client.holding.lease.KeepAlive", without_deadline)
     outcome, _ = run_plan(
         seeded_plan(
             seed=1,

@@ -10,12 +10,12 @@ import pytest
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.jepsen_like.workloads.features.machines.upgrades import Tally
+from tercet.net.client.machines.state_machines import call_machine
 from tercet.net.client.rpc.batcher import Target
 from tercet.net.client.rpc.channel import GrpcChannel
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.client.rpc.retry import RetryState
-from tercet.net.client.state_machines import call_machine
 from tercet.net.replica.requests import Requests
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.faults.catalog import Fault

@@ -23,9 +23,10 @@ AREAS: Final = {
     "client": Area(
         "net/client/rpc/connector.py net/client/rpc/cluster_connector.py net/client/rpc/endpoints.py"
         " net/client/rpc/client.py net/client/rpc/commands.py net/client/rpc/retry.py"
-        " net/client/retry_queue.py net/client/rpc/lease.py net/client/lease.py net/client/rpc/watch.py"
-        " net/client/watch.py net/client/observe.py net/client/recipes/*.py net/client/recipes/spread",
-        "tests/net/client/rpc tests/net/client/test_*.py tests/net/client/recipes tests/net/sweeps",
+        " net/client/keys/retry_queue.py net/client/rpc/lease.py net/client/rpc/watch.py"
+        " net/client/holding net/client/keys/watch.py net/client/keys/observe.py net/client/recipes/*.py"
+        " net/client/recipes/spread",
+        "tests/net/client tests/net/sweeps",
     ),
     "access": Area(
         "core/auth core/lease/workers.py core/machine_rows.py net/server/auth net/server/http/connection.py"
@@ -50,19 +51,18 @@ AREAS: Final = {
         " tests/net/cli/ctl/test_command_line.py",
     ),
     "fencing": Area(
-        "net/client/fencing.py net/client/conflict.py net/client/transaction.py net/client/txn_builder.py"
+        "net/client/holding/fencing.py net/client/holding/conflict.py net/client/keys/t*.py"
         " net/client/recipes/mutex.py",
-        "tests/net/client/test_*fenc*.py tests/net/client/test_t*.py tests/net/client/test_*lock*.py"
-        " tests/net/client/test_los*.py tests/net/client/test_*options.py tests/net/client/test_recipes.py"
-        " tests/net/client/test_public_client.py tests/net/client/test_operations.py"
-        " tests/net/client/test_usage_errors.py tests/net/client/test_retry_queue*.py"
+        "tests/net/client/holding tests/net/client/keys tests/net/client/machines/test_*options.py"
+        " tests/net/client/test_public_client.py tests/net/client/cluster/test_operations.py"
+        " tests/net/client/test_usage_errors.py"
         " tests/net/client/recipes/test_*.py tests/net/sweeps/test_recipe_sweeps.py",
     ),
     "jobs": Area(
         "net/statemachine/jobs net/statemachine/evaluator/job_runner.py net/client/recipes/work",
         "tests/net/statemachine/jobs tests/net/client/recipes/work tests/net/server/test_job_inspection.py"
         " tests/net/server/auth/test_worker_leases.py tests/net/client/recipes/test_task_log.py"
-        " tests/net/client/test_fence_table.py",
+        " tests/net/client/holding/test_fence_table.py",
     ),
     "repair": Area(
         "core/repair.py net/membership/lifecycle/repair.py net/membership/lifecycle/running.py"
@@ -81,17 +81,17 @@ AREAS: Final = {
         " tests/net/config/test_data_directory.py",
     ),
     "files": Area(
-        "core/etcd/bbolt core/etcd/schema.py core/etcd/snapshot*.py net/client/snapshot_*.py"
+        "core/etcd/bbolt core/etcd/schema.py core/etcd/snapshot*.py net/client/cluster/snapshot_*.py"
         " net/cli/ctl/snapshot_source.py net/cli/ctl/commands/snapshot_*.py net/cli/ctl/commands/recover.py"
         " net/common/user_files.py sim/common/output_files.py",
-        "tests/core/etcd tests/net/client/test_snapshot_*.py tests/net/cli/ctl/test_snapshot_*.py"
+        "tests/core/etcd tests/net/client/cluster/test_snapshot_*.py tests/net/cli/ctl/test_snapshot_*.py"
         " tests/net/cli/ctl/test_data_dir.py tests/net/common/test_user_files.py"
         " tests/net/membership/test_recovery_*.py tests/reports/test_output_files.py",
     ),
     "mirrors": Area(
-        "net/client/mirror net/client/local_copy.py net/server/services/machine_table_keys.py",
-        "tests/net/client/mirror tests/net/client/test_observe.py tests/net/client/test_spread_table.py"
-        " tests/net/client/recipes/spread/test_table_view.py"
+        "net/client/mirror net/client/keys/local_copy.py net/server/services/machine_table_keys.py",
+        "tests/net/client/mirror tests/net/client/keys/test_observe.py"
+        " tests/net/client/recipes/spread/test_*table*.py"
         " tests/net/server/services/test_machine_table_keys.py",
     ),
     "evolution": Area(
@@ -101,7 +101,8 @@ AREAS: Final = {
         " net/values/*_attributes.py net/server/machines/joins.py"
         " net/server/machines/rollout.py net/statemachine/evolution net/statemachine/calls/idempotency.py"
         " net/statemachine/calls/transaction.py net/statemachine/evaluator/call_runner.py",
-        "tests/net/statemachine/test_*.py tests/net/statemachine/[!j]*/test_*.py tests/net/server/machines",
+        "tests/net/statemachine/test_*.py tests/net/statemachine/[!j]*/test_*.py tests/net/server/machines"
+        " tests/net/values",
     ),
     "services": Area(
         "net/member.py net/embed/embedded.py net/embed/in_process.py net/embed/directory_lock.py"
@@ -110,7 +111,7 @@ AREAS: Final = {
         " net/server/machines/leader.py net/server/machines/router.py net/membership/auto_promote.py"
         " net/startup/predecessors.py"
         " net/startup/restore.py net/startup/revision_raise.py net/config/secret.py net/client/connect.py"
-        " net/client/state_machines.py",
+        " net/client/machines/state_machines.py",
         "tests/net/test_member*.py tests/net/test_maintenance.py tests/net/embed tests/net/tls/test_secret.py"
         " tests/net/config/test_access.py tests/net/config/test_compaction_by_size.py"
         " tests/net/server/services/test_cluster.py tests/net/server/services/test_members.py"
@@ -118,7 +119,7 @@ AREAS: Final = {
         " tests/net/membership/test_promotion_guards.py tests/net/membership/test_exclusion.py"
         " tests/net/membership/test_membership.py tests/net/membership/lifecycle/test_peers.py"
         " tests/net/membership/lifecycle/test_re[qv]*.py tests/net/client/test_connect.py"
-        " tests/net/client/test_call_options.py tests/net/client/test_*machine*.py"
+        " tests/net/client/machines"
         " tests/net/statemachine/*/test_*call*.py tests/net/statemachine/calls/test_key_*.py"
         " tests/net/statemachine/calls/test_error_permissions.py"
         " tests/net/statemachine/calls/test_invalid_requests.py"

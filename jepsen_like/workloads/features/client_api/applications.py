@@ -23,9 +23,9 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.bridges.asyncio_cancellation import IGNORES_ANYIO
 from tercet.net.client.bridges.blocking_bridge import BlockingProxy
+from tercet.net.client.bridges.sync import SyncClient
 from tercet.net.client.client import Client
-from tercet.net.client.fencing import UNFENCED
-from tercet.net.client.sync import SyncClient
+from tercet.net.client.holding.fencing import UNFENCED
 from tercet.net.common.tasks import in_background
 
 T = TypeVar("T")

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.conflict import Conflict
+from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.keys.txn_builder import Key, Prefix, TxnOp
+from tercet.net.client.keys.values import Listing
 from tercet.net.client.rpc.values import Compare
-from tercet.net.client.txn_builder import Key, Prefix, TxnOp
-from tercet.net.client.values import Listing
 from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault

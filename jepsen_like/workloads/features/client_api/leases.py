@@ -17,12 +17,12 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
-from tercet.net.client.conflict import Conflict
-from tercet.net.client.lease import Lease, LeaseLost
+from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.lease import Lease, LeaseLost
+from tercet.net.client.keys.transaction import Transaction
+from tercet.net.client.keys.txn_builder import Key
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import KeyValue
-from tercet.net.client.transaction import Transaction
-from tercet.net.client.txn_builder import Key
 from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault

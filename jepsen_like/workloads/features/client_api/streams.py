@@ -17,10 +17,10 @@ from typing import Any, Final
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto.rpc_pb2 import ResponseHeader
+from tercet.net.client.keys.values import Event
+from tercet.net.client.keys.watch import next_revision_of
 from tercet.net.client.rpc import ClusterRestored, Compacted, KeepaliveParams, Unreachable, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.values import Event
-from tercet.net.client.watch import next_revision_of
 from tercet.net.common.tasks import in_background
 from tercet.sim.common.objects import ObjectId
 

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
+from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.transaction import Transaction
 from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import CallFault

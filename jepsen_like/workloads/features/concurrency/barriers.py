@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from tercet.net.client.lease import LeaseLost
+from tercet.net.client.holding.lease import LeaseLost
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tercet.net.client.client import attach_member
-from tercet.net.client.leadership import Leadership, LeadershipSource
+from tercet.net.client.cluster.leadership import Leadership, LeadershipSource
 from tercet.net.replica.replica import Replica
 
 from ..base import OpenClient

@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from tercet.net.client.conflict import Conflict
-from tercet.net.client.lease import LeaseLost
+from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.lease import LeaseLost
 from tercet.net.client.recipes.election import LeaderHandle
 from tercet.net.client.recipes.mutex import LockHandle, NotAcquired, recipe_label
 from tercet.net.client.rpc.values import KeyValue

@@ -12,11 +12,11 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.net.client.client import Client
-from tercet.net.client.conflict import Conflict
+from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.rpc import RpcClient
-from tercet.net.client.transaction import Transaction
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.rows.table import Table

@@ -18,10 +18,10 @@ from typing import Any, Final, NoReturn
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.conflict import Conflict
-from tercet.net.client.lease import LeaseLost
-from tercet.net.client.observe import is_transient
-from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
+from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.lease import LeaseLost
+from tercet.net.client.keys.observe import is_transient
+from tercet.net.client.machines.state_machines import EventsLost, NamedSubscription, Subscription
 from tercet.net.statemachine.calls.subscriptions import pseudo_method_name
 from tercet.net.statemachine.rows import layout
 

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 import trio
 
 from tercet.core.errors import TercetError, Unavailable
-from tercet.net.client import state_machines
+from tercet.net.client.machines import state_machines
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread import runner
 from tercet.net.statemachine.base import StateMachine

@@ -8,14 +8,14 @@ from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.errors import RequestTimedOut
-from tercet.net.client.snapshot_receiver import (
+from tercet.net.client.cluster.snapshot_receiver import (
     SNAPSHOT_PATH,
     STALL_SECONDS,
     Download,
     SnapshotFailed,
     SnapshotReceiver,
 )
+from tercet.net.client.rpc.errors import RequestTimedOut
 from tercet.net.common.safeguards import Safeguard
 from tercet.net.config.goflags.go_format import size_text
 from tercet.net.real.pipes import messages_apart_from, open_output

@@ -11,9 +11,9 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.common.task_events import Reason
 
-from ...conflict import Conflict
-from ...encoding import decode
-from ...lease import Lease
+from ...holding.conflict import Conflict
+from ...holding.lease import Lease
+from ...rpc.encoding import decode
 from ..mutex import LockHandle
 
 T = TypeVar("T")

@@ -43,7 +43,9 @@ from tercet.jepsen_like.workloads.registry import workload_names
 from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
-from tercet.net.client import lease
+from tercet.net.client.holding import lease
+from tercet.net.client.keys.transaction import Transaction
+from tercet.net.client.keys.txn_builder import Key
 from tercet.net.client.recipes import barrier
 from tercet.net.client.recipes.backlog import Backlog
 from tercet.net.client.recipes.election import LeaderHandle
@@ -51,8 +53,6 @@ from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult
-from tercet.net.client.transaction import Transaction
-from tercet.net.client.txn_builder import Key
 from tercet.net.replica.read_index import Done, ReadIndexQueue
 from tercet.net.replica.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller

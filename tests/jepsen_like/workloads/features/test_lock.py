@@ -9,7 +9,7 @@ import pytest
 
 from tercet.jepsen_like.workloads.features.concurrency import lock
 from tercet.jepsen_like.workloads.features.concurrency.holders import Holder
-from tercet.net.client.lease import LeaseLost
+from tercet.net.client.holding.lease import LeaseLost
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

@@ -9,7 +9,7 @@ import pytest
 from tercet.core.errors import Unavailable
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.workloads.features.machines.prices import Sale, TillClient
-from tercet.net.client import state_machines
+from tercet.net.client.machines import state_machines
 from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import seeded_plan

@@ -24,11 +24,11 @@ import anyio
 import pytest
 
 import tercet
-from tercet.net.client import lease
 from tercet.net.client.bridges import trio_thread
 from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
+from tercet.net.client.holding import lease
 from tercet.net.client.recipes.spread import participant as spread
 from tercet.net.client.recipes.work import supervisor as work
 from tercet.net.client.rpc import lease as rpc_lease

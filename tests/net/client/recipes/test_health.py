@@ -1,4 +1,4 @@
-"""Health checks in virtual time. tests/net/client/test_health_check_targets.py uses real servers."""
+"""Health checks in virtual time. tests/net/client/recipes/test_health_check_targets.py uses real servers."""
 
 from __future__ import annotations
 

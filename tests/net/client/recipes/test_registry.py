@@ -13,7 +13,7 @@ import tercet
 from tercet.core.rpc_errors import (
     PERMISSION_DENIED,
 )
-from tercet.net.client.local_copy import DictCopy
+from tercet.net.client.keys.local_copy import DictCopy
 from tercet.net.client.recipes.registry import PAUSE_SECONDS, Registration, instance_value
 
 from tests.support.net.client.recipes import (

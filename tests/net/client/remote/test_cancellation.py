@@ -231,7 +231,7 @@ async def test_loss_of_a_caller_with_many_calls_lets_other_tasks_run(
         for _ in range(40):
             site.start(site.caller.at("w").call, Worker.work, FOREVER, 1)
         await until(lambda: worker.running == 40)
-        driver = site.callee._side().driver
+        driver = site.callee._loop_endpoint().driver
         driver.remove_link(driver.endpoint.link)
         counts = [0]
         while counts[-1] < 40:

@@ -16,7 +16,7 @@ import trio
 import tercet
 from tercet.core.remote import callee
 from tercet.net.client.bridges.trio_thread import ClientClosed
-from tercet.net.client.fencing import Block
+from tercet.net.client.holding.fencing import Block
 
 from tests.support.net.client.remote import (
     FOREVER,
@@ -173,7 +173,7 @@ async def test_closed_loop_leaves_its_counts_and_nothing_else(site: Site) -> Non
         await sleep(3)
         counts = samples(await site.caller.metrics())
     assert counts['call_ends_total{method="Worker.whose",outcome="returned"}'] == 4
-    assert list(site.caller._target._remote().sides) == [asyncio.get_running_loop()]
+    assert list(site.caller._target._remote().by_loop) == [asyncio.get_running_loop()]
 
 
 @on_site("asyncio")
@@ -234,7 +234,7 @@ async def test_many_blocks_and_calls_leave_nothing_behind(site: Site) -> None:
             del worker
         await sleep(12)  # idle circuits end
         gc.collect()
-        modules = ("tercet.core.remote", "tercet.net.client.remote", "tercet.net.client.lease")
+        modules = ("tercet.core.remote", "tercet.net.client.remote", "tercet.net.client.holding.lease")
         # asyncio keeps a cancelled timer for a while, and its context has the ``Block``.
         kinds = [type(each) for each in gc.get_objects() if not issubclass(type(each), Block)]
         return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(modules))

@@ -49,7 +49,7 @@ async def member(directory: Path, *, has_tls: bool = False) -> AsyncIterator[tup
 
 
 def writers_of(db: Any) -> list[Any]:
-    return [wire.writer for wire in db._side().driver._wires.values()]
+    return [wire.writer for wire in db._loop_endpoint().driver._wires.values()]
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])

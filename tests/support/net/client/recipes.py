@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 import tercet
-from tercet.net.client.lease import Lease
+from tercet.net.client.holding.lease import Lease
 from tercet.net.client.recipes.spread.claim import Claim
 from tercet.net.client.recipes.spread.runner import LOGGER
 from tercet.net.client.rpc.client import RpcClient, open_client

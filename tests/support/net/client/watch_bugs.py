@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from tercet.jepsen_like.mutations.mutation import Mutation, replaced
-from tercet.net.client.observe import Observer
+from tercet.net.client.keys.observe import Observer
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.rpc.watch import Watch

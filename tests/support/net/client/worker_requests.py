@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.net.client.machines.state_machines import call_machine
 from tercet.net.client.recipes.work import worker
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.client.state_machines import call_machine
 
 Send: TypeAlias = Callable[[], Awaitable[Any]]
 #: Runs instead of a request. It may send that request.

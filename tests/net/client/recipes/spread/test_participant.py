@@ -14,7 +14,7 @@ from tercet.core.rpc_errors import (
     PERMISSION_DENIED,
     TOO_MANY_OPERATIONS,
 )
-from tercet.net.client.lease import REVOKE_SECONDS
+from tercet.net.client.holding.lease import REVOKE_SECONDS
 from tercet.net.client.recipes.spread import participant
 from tercet.net.client.recipes.spread.claim import Claim
 from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX, Participant

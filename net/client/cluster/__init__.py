@@ -1,0 +1,1 @@
+"""Operations on the cluster itself: its health, its leadership and its snapshots."""

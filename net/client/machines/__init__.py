@@ -1,0 +1,1 @@
+"""The client's interface to user-defined state machines."""

@@ -1,0 +1,1 @@
+"""A client in the lifespan of a web application."""
