@@ -69,9 +69,7 @@ class ClientEndpoints:
         self.client = client
         self._keys = ServedKeys(client)
         self._numbers = count(1)
-        self._earlier_metrics = defaultdict[str, MethodMetrics](
-            MethodMetrics
-        )  # of the endpoints that have ended
+        self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of ended endpoints
         # Two containers on one host can have the same name and process ID.
         suffix = client.world.rng.stream("secret/endpoint").getrandbits(32)
         self.own_key = member_name or f"{process_name(client.world)}:{suffix:08x}"
@@ -79,11 +77,11 @@ class ClientEndpoints:
 
     def open_endpoint(self, name: Hashable, loop: ApplicationLoop) -> LoopEndpoint:
         """On a loop that has no open endpoint: create one."""
-        self.forget_local(name)
+        self.forget_endpoint(name)
         local = self.by_loop[name] = LoopEndpoint(self.client, self._keys, loop)
         return local
 
-    def forget_local(self, name: Hashable) -> None:
+    def forget_endpoint(self, name: Hashable) -> None:
         """On the client's loop: keep only the counters of an endpoint that has ended, if there is one."""
         local = self.by_loop.pop(name, None)
         if local is not None:
@@ -155,8 +153,8 @@ class ClientEndpoints:
             yield
 
     def _samples(self) -> Iterator[Sample | HistogramSample]:
-        by_loop = list(self.by_loop.values())
-        pairs = [pair for local in by_loop for pair in list(local.driver.metrics.items())]
+        endpoints = list(self.by_loop.values())
+        pairs = [pair for local in endpoints for pair in list(local.driver.metrics.items())]
         present = [(repr(method), metrics) for method, metrics in pairs]
         return method_samples([*self._earlier_metrics.items(), *present])
 
