@@ -118,7 +118,7 @@ CONVERSION = """
 """
 DELAYS = (0.2, 3.0, 20.0)
 #: A class with one of these cannot read a retained event or a pending timer.
-MISTAKES = ("renamed event", "narrowed event", "swapped parameters")
+MISTAKES = ("renamed event", "narrowed event", "renamed parameter")
 
 
 @dataclass(frozen=True)
@@ -140,12 +140,12 @@ class Release:
 
     def load(self) -> Any:
         """Return a module with the classes ``Store`` and ``Delivered``."""
-        parameters = ["timer: int", "item: Item", "due: float"]
+        first_parameter = "number" if self.mistake == "renamed parameter" else "timer"
         channels = [-1] if self.mistake == "narrowed event" else range(self.channels)
         source = SOURCE.format(
             event="Shipped" if self.mistake == "renamed event" else "Delivered",
             channels=", ".join(map(str, channels)),
-            parameters=", ".join(parameters[::-1] if self.mistake == "swapped parameters" else parameters),
+            parameters=f"{first_parameter}: int, item: Item, due: float",
             number=self.number,
             version=self.version,
             amount=self.amount,
