@@ -40,7 +40,6 @@ from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.membership import add
-from tests.support.plugins.tiers import nightly
 from tests.support.simulated_cluster import in_cluster
 
 SMALL, LARGE = 30, 150
@@ -371,7 +370,7 @@ def test_known_steps_exist() -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     "scenario",
-    [keys, nightly(revisions), nightly(leases), nightly(watchers), nightly(users), rows_and_timers],
+    [keys, revisions, leases, watchers, users, rows_and_timers],
 )
 def test_only_known_steps_grow_with_the_stored_data(scenario: Callable[[Run], Awaitable[None]]) -> None:
     found = {name: work for name, work in growing(scenario).items() if name not in KNOWN_TO_GROW}

@@ -68,7 +68,6 @@ def assert_is_locked_out(stranger: Node, nodes: list[Node], workstation: Worksta
     assert [path for path in files if b"written/" in path.read_bytes()] == []
 
 
-@pytest.mark.nightly
 def test_founding_a_kill_and_a_repair_lose_no_write(network: Network) -> None:
     nodes = add_nodes(network, "--corrupt-check-time=1s")
     workstation = add_workstation(network, nodes)

@@ -157,7 +157,7 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         assert launcher.stop() == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_start_reports_a_member_that_fails_and_its_suggested_command_repairs_it(
     tmp_path: Path, port: int
 ) -> None:
@@ -285,7 +285,7 @@ def test_banner_is_printed_even_if_the_election_is_slow(
     assert "leader" in banner
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_empty_members_join_a_restored_one_without_advice_to_recover(tmp_path: Path, port: int) -> None:
     with Cluster(tmp_path / "original") as original:
         save = f"--endpoints {original.endpoints} snapshot save now.db"

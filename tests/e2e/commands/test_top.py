@@ -71,7 +71,7 @@ def test_top_names_the_heavy_connection_and_its_prefix(cluster: Cluster) -> None
     assert heavy["address"] in text and "/jobs/" in text and "secret" not in text
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 @pytest.mark.needs("chromium")
 def test_console_shows_the_heavy_prefix_and_marks_old_data(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory

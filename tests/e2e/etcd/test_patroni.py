@@ -142,7 +142,7 @@ def nodes(
                 node.kill()
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_patroni_elects_fails_over_and_recovers(nodes: tuple[Cluster, PatroniNode, PatroniNode]) -> None:
     cluster, alpha, beta = nodes
     alpha.start()

@@ -22,7 +22,7 @@ from tests.support.reports.firefox import Firefox, needs_firefox, open_firefox
 from tests.support.reports.run.sequence_runs import long_run, page_of
 from tests.support.reports.run.small_campaign import write_campaign
 
-pytestmark = [needs_firefox, pytest.mark.nightly]
+pytestmark = [needs_firefox, pytest.mark.costly]
 
 RIGHT_ARROW = "\ue014"
 
@@ -52,6 +52,7 @@ def assert_fits_a_phone_without_errors(page: Firefox) -> None:
     assert page.evaluate("problems") == []
 
 
+@pytest.mark.nightly
 def test_console_shows_the_leader_and_edits_a_key(page: Firefox, tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, flags=["--enable-ui"]) as cluster:
         [member] = cluster.members
@@ -108,6 +109,7 @@ def test_lesson_advances_to_its_last_stop(page: Firefox, tmp_path: Path) -> None
     assert_fits_a_phone_without_errors(page)
 
 
+@pytest.mark.nightly
 def test_campaign_links_to_a_report_whose_player_opens(page: Firefox, tmp_path: Path) -> None:
     page.open((write_campaign(tmp_path) / "campaign.html").as_uri())
     page.click(first(".runs a"))

@@ -208,8 +208,7 @@ def test_the_search_agrees_with_the_revisions() -> None:
     assert found.verdict == record.verdict.verdict == "valid", found.reason
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", [3, 4])
+@pytest.mark.parametrize("seed", [3, nightly(4)])
 def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> None:
     """A watch client that connects to that member at the end must move to another one."""
     schedule = (

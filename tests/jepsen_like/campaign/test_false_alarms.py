@@ -82,20 +82,17 @@ def test_clock_of_a_client_may_leap_while_it_waits_for_a_token_to_expire() -> No
     assert min(logins) < leap_ns < max(logins)
 
 
-@pytest.mark.nightly
 def test_startup_fsyncs_on_a_slow_disk_may_finish_long_after_healing() -> None:
     record = run_valid("slow startup")
     (restart,) = (event for event in record.result.timeline if event.text.startswith("restarts"))
     assert restart.at > 36  # over 30 s after healing
 
 
-@pytest.mark.nightly
 def test_lease_workload_watches_for_an_expiry_during_automatic_compaction() -> None:
     points = run_valid("compacted watch").result.points
     assert points["entry COMPACTION"] and points["entry LEASE_EXPIRE"]
 
 
-@pytest.mark.nightly
 def test_client_may_send_a_transaction_while_it_has_unread_range_streams() -> None:
     record = run_valid("unread streams")
     first = successful(record, "large-range.begin")[0]
@@ -130,7 +127,6 @@ def test_restarted_member_may_track_a_lease_before_the_checker_observes_it(
     in_cluster(test, members=1)
 
 
-@pytest.mark.nightly
 def test_full_database_excuses_a_v2_workload_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def stay_full(*_: object) -> None:
         pass
@@ -168,7 +164,6 @@ def test_only_a_lowered_limit_may_reject_requests_after_healing(monkeypatch: pyt
     assert outcome.verdict == "valid", outcome.reason
 
 
-@pytest.mark.nightly
 def test_final_iteration_completes_although_few_events_are_retained(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every iteration of the full size emits more events than the cluster retains."""
     monkeypatch.setattr("tercet.jepsen_like.workloads.features.machines.exactly_once._CALLS_PER_CALLER", 16)
@@ -186,7 +181,6 @@ def test_every_definite_error_has_one_cause() -> None:
     assert sorted(str(one) for listed in ERRORS.values() for one in listed) == sorted(map(str, definite))
 
 
-@pytest.mark.nightly
 def test_learner_may_reject_a_feature_workload(monkeypatch: pytest.MonkeyPatch) -> None:
     call_unary = operator.call_unary
 
@@ -242,7 +236,6 @@ def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:
     in_cluster(test, members=2, enable_v2=True)
 
 
-@pytest.mark.nightly
 def test_holder_may_lose_its_lock_while_the_workload_delays_the_watch_of_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -268,7 +261,6 @@ def test_holder_may_lose_its_lock_while_the_workload_delays_the_watch_of_the_nex
     assert losses
 
 
-@pytest.mark.nightly
 def test_replaced_member_may_publish_its_client_urls_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:
     members = RpcClient.members
     unpublished = []

@@ -22,10 +22,12 @@ PROGRESS = "progress during a fault"
 FRAMEWORK_CALLS = "command query event timer lock job lock-step election-step spread-step job-step"
 #: Wherever a fault leaves the choice, only the first seed adds the framework, which makes a run much longer.
 WITH_FRAMEWORK, WITHOUT_FRAMEWORK = 1, 4
-#: Further tests below run "large-packet-loss", "blocked-direction" and "slow-backend" in CI.
+#: Further tests below run these faults in CI.
+TESTED_BELOW = ("large-packet-loss", "blocked-direction", "slow-backend")
 IN_CI = [
-    ("cannot-confirm-reads", WITH_FRAMEWORK),
-    *((name, WITHOUT_FRAMEWORK) for name in ("long-round-trips", "full-disk", "small-disk", "hung-wal")),
+    (name, WITH_FRAMEWORK if name == "cannot-confirm-reads" else WITHOUT_FRAMEWORK)
+    for name in LASTING_FAULTS
+    if name not in TESTED_BELOW
 ]
 
 

@@ -109,7 +109,7 @@ def test_auth_is_enabled_although_the_cluster_is_down_at_first() -> None:
     assert any("enabled authentication" in line for line in result.logs["n1"])
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -128,7 +128,7 @@ def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: pytest.MonkeyPatch) -> None:
     operators: list[Operator] = []
     sizes: list[int] = []
@@ -159,7 +159,7 @@ def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: 
     assert (result.violations, sizes) == ([], [3])
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 is isolated before n4 is added, so its list lacks n4 although the removal has not happened."""
     lost_requests: list[str] = []
@@ -177,7 +177,7 @@ def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.Monkey
     assert len(lost_requests) == 4
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_stale_member_list_does_not_confirm_an_addition(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 is isolated before n2 is removed, so its list has an n2 although the addition has not happened."""
     lost_requests: list[str] = []

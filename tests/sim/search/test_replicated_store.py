@@ -11,7 +11,7 @@ from tests.support.docs.tutorials import SETTINGS, write_files
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.user_pytest import run_pytest
 
-pytestmark = pytest.mark.nightly
+pytestmark = pytest.mark.costly
 
 PROGRAMS = Path(__file__).with_name("replicated_store.md").read_text()
 DEFAULT_EXAMPLES = 100
@@ -58,12 +58,14 @@ def test_failure_page_has_a_lane_per_host_and_fits_the_screen(
             assert browser.evaluate("document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.nightly
 def test_primary_without_fencing_is_found(tmp_path: Path) -> None:
     output = run_step(tmp_path, 2, 500)
     assert "Violated property: linearizability" in output, output
     assert re.search("Fails with [12] injected fault", output)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("patches", "examples"), [(3, 3), (1, DEFAULT_EXAMPLES), (3, DEFAULT_EXAMPLES)])
 def test_fixed_store_passes(patches: int, examples: int, tmp_path: Path) -> None:
     output = run_step(tmp_path, patches, examples)

@@ -189,7 +189,6 @@ async def test_given(world, number):
 """
 
 
-@pytest.mark.nightly
 def test_shards_divide_budget_and_fault_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
     output = run_pytest(

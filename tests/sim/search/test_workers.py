@@ -225,7 +225,7 @@ def test_search_is_serial_if_it_is_short_or_workers_could_change_its_effects(tmp
         assert f"on one core: {reason}" in session.output
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_run_that_fails_only_in_a_worker_fails_the_test(tmp_path: Path) -> None:
     output = run_session(tmp_path, "-k", "test_error_in_worker").output
     assert "2 failed" in output
@@ -234,8 +234,8 @@ def test_run_that_fails_only_in_a_worker_fails_the_test(tmp_path: Path) -> None:
         assert f"The worker's run: --tercet-replay '{seed}" in output
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("options", ["", "--pdb", "-p xdist.plugin -n1", "-p measure"])
+@pytest.mark.costly
+@pytest.mark.parametrize("options", ["", "--pdb", nightly("-p xdist.plugin -n1"), nightly("-p measure")])
 def test_option_overrides_a_fixture_but_no_debugger_xdist_or_coverage(tmp_path: Path, options: str) -> None:
     (tmp_path / "measure.py").write_text("import coverage\ncoverage.Coverage(include='test_a.py').start()")
     session = run_session(tmp_path, "-k", "test_serial_fixture", "--tercet-jobs=2", *options.split())
@@ -263,9 +263,13 @@ def test_workers_run_commands_like_the_fork_server(tmp_path: Path) -> None:
     assert re.findall("(?m)^E .*", parallel.output) == re.findall("(?m)^E .*", serial.output)
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 @pytest.mark.parametrize(
-    "name", ["test_given", pytest.param("test_servers", marks=pytest.mark.needs("redis-server", "cc"))]
+    "name",
+    [
+        "test_given",
+        pytest.param("test_servers", marks=[pytest.mark.needs("redis-server", "cc"), pytest.mark.nightly]),
+    ],
 )
 def test_option_does_not_override_given_or_servers(tmp_path: Path, name: str) -> None:
     session = run_session(tmp_path, "-k", name, "--tercet-jobs=2")

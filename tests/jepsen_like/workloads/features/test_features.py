@@ -67,7 +67,7 @@ from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import faults_for, seeded_plan
 from tests.support.plugins.seeds import Scan
-from tests.support.plugins.tiers import nightly_except
+from tests.support.plugins.tiers import nightly, nightly_except
 
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
@@ -616,7 +616,7 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
         assert any(("machine-client", symptom) == one.cause() for run in outcomes for one in run.violations)
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Locks and queues must not take the leases of other contenders from such ranges."""
     predecessor = WaitQueue._predecessors
@@ -657,7 +657,7 @@ def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) 
     assert not re.search(r"set\(\)|\{'[^']*'[,}]", outcome.reason), "a set's order depends on the hash seed"
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -690,8 +690,8 @@ def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
     pytest.fail("no watch saw an earlier change")
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("feature", ["lock", "queues"])
+@pytest.mark.costly
+@pytest.mark.parametrize("feature", ["lock", nightly("queues")])
 def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
     workloads = ("register", feature)
@@ -769,7 +769,7 @@ def test_ttls_workload_stops_changing_keys_after_healing() -> None:
     assert 5 < sum(one.f == "ttls.PUT" for one in record.history.operations) < 14
 
 
-@pytest.mark.nightly
+@pytest.mark.costly
 def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

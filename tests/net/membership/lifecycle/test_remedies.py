@@ -57,9 +57,7 @@ async def test_nodes_at_other_addresses_run_after_the_recovery_of_the_newest(sit
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize(
-    "remedy", ["move this node's data aside", nightly("stop them all"), nightly("drop them from peers")]
-)
+@pytest.mark.parametrize("remedy", ["move this node's data aside", "stop them all", "drop them from peers"])
 @simulated
 async def test_restored_node_alongside_a_cluster(site: Deployment, remedy: str) -> None:
     a, b, c = await site.found("abc")
@@ -83,7 +81,7 @@ async def test_restored_node_alongside_a_cluster(site: Deployment, remedy: str) 
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["To join as a new member, move", nightly("stop the successor")])
+@pytest.mark.parametrize("remedy", ["To join as a new member, move", "stop the successor"])
 @simulated
 async def test_superseded_members(site: Deployment, remedy: str) -> None:
     await site.found("abc")
@@ -169,7 +167,7 @@ async def test_node_joins_once_its_token_is_corrected(site: Deployment) -> None:
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["use its name", nightly("tercetctl member remove")])
+@pytest.mark.parametrize("remedy", ["use its name", "tercetctl member remove"])
 @simulated
 async def test_node_at_the_address_of_a_member_with_another_name(site: Deployment, remedy: str) -> None:
     a, _, c = await site.found("abc")
@@ -188,7 +186,7 @@ async def test_node_at_the_address_of_a_member_with_another_name(site: Deploymen
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", [nightly("start c"), "tercetctl member remove"])
+@pytest.mark.parametrize("remedy", ["start c", "tercetctl member remove"])
 @simulated
 async def test_member_that_the_others_need_leaves_afterward(site: Deployment, remedy: str) -> None:
     a, b, c = await site.found("abc")
@@ -209,7 +207,7 @@ async def test_member_that_the_others_need_leaves_afterward(site: Deployment, re
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["stop one cluster", nightly("list only one in peers")])
+@pytest.mark.parametrize("remedy", ["stop one cluster", "list only one in peers"])
 @simulated
 async def test_empty_node_between_two_clusters(site: Deployment, remedy: str) -> None:
     (a,) = await site.found("a")
@@ -331,7 +329,7 @@ async def test_rollback_of_peers_before_a_recovery_loses_nothing(site: Deploymen
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", [nightly("To join as a new member, move"), "stop the successor"])
+@pytest.mark.parametrize("remedy", ["To join as a new member, move", "stop the successor"])
 @simulated
 async def test_waiting_nodes_stay_superseded_after_a_rollback_of_peers(site: Deployment, remedy: str) -> None:
     originals, moved = await move_all(site)
@@ -423,7 +421,7 @@ async def test_waiting_copy_becomes_a_separate_cluster(site: Deployment) -> None
 
 
 @pytest.mark.parametrize(
-    "remedy", [nightly("Correct --wal-dir"), "aside to replace this member", nightly("restore a snapshot")]
+    "remedy", ["Correct --wal-dir", "aside to replace this member", "restore a snapshot"]
 )
 @simulated
 async def test_node_without_its_wal(site: Deployment, remedy: str) -> None:
@@ -460,7 +458,7 @@ async def test_data_runs_again_under_its_own_name(site: Deployment) -> None:
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["start it without data", nightly("drop it from peers")])
+@pytest.mark.parametrize("remedy", ["start it without data", "drop it from peers"])
 @simulated
 async def test_listed_node_that_is_no_member(site: Deployment, remedy: str) -> None:
     (a,) = await site.found("a")
@@ -475,7 +473,7 @@ async def test_listed_node_that_is_no_member(site: Deployment, remedy: str) -> N
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize("remedy", ["do that", nightly("tercetctl member remove")])
+@pytest.mark.parametrize("remedy", ["do that", "tercetctl member remove"])
 @simulated
 async def test_join_that_a_voter_with_etcd_flags_blocks(site: Deployment, remedy: str) -> None:
     a, _, c = await site.found("abc")
@@ -496,9 +494,7 @@ async def test_join_that_a_voter_with_etcd_flags_blocks(site: Deployment, remedy
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize(
-    "remedy", ["restore its secret", nightly("Only if the other nodes also run without TLS")]
-)
+@pytest.mark.parametrize("remedy", ["restore its secret", "Only if the other nodes also run without TLS"])
 @simulated
 async def test_node_that_has_lost_its_tls_settings(site: Deployment, remedy: str) -> None:
     a, b, c = site.add("abc")
@@ -548,9 +544,7 @@ async def test_old_copy_of_a_moved_member_never_votes_again(site: Deployment, st
     await site.converge_without_loss()
 
 
-@pytest.mark.parametrize(
-    "remedy", ["start this data there", nightly("undo the update"), nightly("start once with")]
-)
+@pytest.mark.parametrize("remedy", ["start this data there", "undo the update", "start once with"])
 @simulated
 async def test_node_that_stays_at_its_address_after_an_update(site: Deployment, remedy: str) -> None:
     a, b, c = await site.found("abc")
@@ -581,7 +575,7 @@ async def test_node_that_stays_at_its_address_after_an_update(site: Deployment, 
         await site.until(lambda: c.is_running, 5)
 
 
-@pytest.mark.parametrize("remedy", ["replace", nightly("remove")])
+@pytest.mark.parametrize("remedy", ["replace", "remove"])
 @simulated
 async def test_join_that_the_short_list_of_a_lost_voter_blocks(site: Deployment, remedy: str) -> None:
     a, b, c = await site.found("abc")
@@ -621,9 +615,9 @@ async def use_etcd_flags(site: Deployment, node: Node, listed: list[Node], state
     "remedy",
     [
         "etcdctl member add",
-        nightly("remove it from the list"),
+        "remove it from the list",
         "etcdctl member update",
-        nightly("List all members"),
+        "List all members",
     ],
 )
 @simulated
