@@ -10,7 +10,7 @@ from tercet.core.remote.callee import Callee
 from tercet.core.remote.caller import Call, Caller
 from tercet.core.remote.frames import Outcome
 from tercet.core.remote.packets import Close
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.remote import target
 from tercet.net.client.remote.calls import AnyMethod, raise_error_of
 from tercet.net.client.remote.registration import InstanceHandle

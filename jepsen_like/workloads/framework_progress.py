@@ -23,7 +23,7 @@ from tercet.core.errors import TercetError, Unavailable
 from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.holding.fencing import UNFENCED
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.spread import runner as spread_runner
 from tercet.net.client.recipes.work import tasks as work_tasks
 from tercet.net.client.rpc import RpcClient

@@ -21,7 +21,7 @@ import trio
 
 from tercet.net.client.bridges.trio_thread import Operation
 from tercet.net.client.client import Client
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.statemachine.declare import Method
 

@@ -18,7 +18,7 @@ from typing import Final
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.holding.lease import LeaseLost
 from tercet.net.client.holding.ownership import OwnedKey, confirm_key, guard_key, watch_while
-from tercet.net.client.recipes.mutex import contender_key
+from tercet.net.client.recipes.contenders import contender_key
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 from tercet.net.client.rpc.prefix import prefix_end

@@ -33,12 +33,12 @@ from ...common.user_input import check_seconds
 from ...real.world import RealClock
 from ..client import Client
 from ..connect import connect
+from ..holding.handle import Fence, LockHandle
 from ..holding.lease import Lease
 from ..keys.txn_builder import TxnOp, TxnResult
 from ..keys.values import Event, Listing
 from ..mirror.config import mirror_config
 from ..recipes.health import HealthCheck
-from ..recipes.mutex import Fence, LockHandle
 from ..recipes.queue import QueueItem
 from ..rpc.values import Compare, KeyValue, Member, Status
 from .blocking_bridge import BlockingProxy, Connector, SyncIterator, blocking_method

@@ -8,10 +8,10 @@ from functools import partial
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
-from ..recipes.mutex import LockHandle, owned_key
 from ..rpc.client import RpcClient
 from ..rpc.encoding import decode
 from ..rpc.values import Compare, Get, GetResult, Operation, Txn, TxnResult
+from .handle import LockHandle, owned_key
 
 
 class Conflict(Rejected):

@@ -18,8 +18,8 @@ from tercet.core.rpc_errors import COMPACTED, TOO_MANY_OPERATIONS, RpcError
 
 from ..holding.conflict import Conflict, write_if
 from ..holding.fencing import require_fence
+from ..holding.handle import Fence
 from ..holding.lease import Lease
-from ..recipes.mutex import Fence
 from ..rpc.client import RpcClient
 from ..rpc.encoding import Span, encode, prefix_span, reader_of, span_of
 from ..rpc.values import Compare, Delete, GetResult, KeyValue, Operation, Put

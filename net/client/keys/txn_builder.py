@@ -7,8 +7,8 @@ from typing import Any, AnyStr, Generic, NamedTuple
 
 from ..holding.conflict import write_if
 from ..holding.fencing import handle_of, require_fence
+from ..holding.handle import Fence
 from ..holding.lease import Lease
-from ..recipes.mutex import Fence
 from ..rpc.client import RpcClient
 from ..rpc.encoding import Reader, encode, prefix_span, reader_of
 from ..rpc.values import Compare, Delete, DeleteResult, Get, GetResult, Operation, Put, Result

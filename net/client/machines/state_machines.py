@@ -42,11 +42,13 @@ from tercet.net.values.parts import has_non_finite
 from tercet.net.values.shape import Shape, shape_of
 from tercet.net.values.unknown_attributes import without_unknown_attributes
 
+from ..holding.attempt import Attempt
 from ..holding.conflict import Conflict
+from ..holding.handle import LockHandle
 from ..holding.lease import LeaseLost, check_ttl
 from ..keys.observe import is_transient
-from ..recipes.mutex import LockHandle, WaitQueue, recipe_label
-from ..recipes.work.attempt import Attempt
+from ..recipes.contenders import recipe_label
+from ..recipes.mutex import WaitQueue
 from ..rpc.batcher import Target
 from ..rpc.batches import BatchedIterator
 from ..rpc.client import RpcClient

@@ -7,13 +7,15 @@ from contextlib import asynccontextmanager
 from typing import AnyStr, Generic
 
 from ..holding.conflict import write_if
+from ..holding.handle import LockHandle
 from ..keys.local_copy import DerivedCopy
 from ..keys.observe import Observer
 from ..keys.values import key_value_of
 from ..rpc.client import RpcClient
 from ..rpc.encoding import Reader, encode, prefix_span, reader_of
 from ..rpc.values import KeyValue, Put
-from .mutex import LockHandle, WaitQueue, is_contender
+from .contenders import is_contender
+from .mutex import WaitQueue
 
 
 class LeaderHandle(LockHandle):

@@ -11,7 +11,7 @@ from tercet.net.common.task_events import TASK_ATTEMPTS, TaskAttempt
 from tercet.net.world import World
 
 from ..bridges.bridge import TaskNotAsync
-from .mutex import LockHandle
+from ..holding.handle import LockHandle
 from .task_errors import is_bug
 from .task_log import TaskLog
 

@@ -23,7 +23,7 @@ from tercet.net.common.wakeup import Waker
 from tercet.net.common.warning_limiter import WarningLimiter
 from tercet.net.world import Clock
 
-from .mutex import LockHandle
+from ..holding.handle import LockHandle
 from .task_errors import ErrorSource
 
 #: A cancelled task that takes longer to end is logged.

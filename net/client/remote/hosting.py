@@ -17,7 +17,7 @@ from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTask
 from tercet.net.common.user_errors import exc_info_of
 
 from ..bridges.bridge import BUSY_SECONDS_MAX
-from ..recipes.mutex import LockHandle
+from ..holding.handle import LockHandle
 from ..recipes.task_errors import class_names, describe_error, is_bug
 from .driver import LOGGER, EndpointDriver
 from .failure import Failure, Kind, failure_of, refusal, withheld

@@ -13,10 +13,10 @@ from tercet.core.remote.keys import Address, Tenure, address_of, check_key, end_
 from tercet.net.real.client_world import process_name
 
 from ...statemachine.jobs.options import check_seconds
+from ..holding.attempt import Attempt
 from ..holding.fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
+from ..holding.handle import Fence, LockHandle
 from ..holding.lease import check_ttl
-from ..recipes.mutex import Fence, LockHandle
-from ..recipes.work.attempt import Attempt
 from ..rpc.client import RpcClient
 from .calls import CallSender
 from .driver import EndpointDriver

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 from .signature import Signature, parameters_of
 
 if TYPE_CHECKING:
-    from ..recipes.mutex import LockHandle
+    from ..holding.handle import LockHandle
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)

@@ -21,8 +21,8 @@ from tercet.net.connections.backoff import Backoff
 from tercet.net.real.client_world import process_name
 
 from ..holding.conflict import Conflict, write_if
+from ..holding.handle import LockHandle
 from ..holding.lease import Lease, LeaseLost, first_write
-from ..recipes.mutex import LockHandle
 from ..recipes.task_errors import is_misconfigured
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch

@@ -6,11 +6,12 @@ from typing import Any, Final
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.services import METHODS
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.ownership import OwnedKey
 from tercet.net.client.keys.observe import Observer
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.machines.state_machines import Subscription
-from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
+from tercet.net.client.recipes.mutex import WaitQueue
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.lease import KeepAlive

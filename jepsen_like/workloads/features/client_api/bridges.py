@@ -15,7 +15,8 @@ from typing import Any, Final, cast
 import trio
 
 from tercet.net.client.client import Client, rpc_client_of
-from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
+from tercet.net.client.holding.handle import LockHandle
+from tercet.net.client.recipes.mutex import NotAcquired
 from tercet.net.client.rpc import open_client
 from tercet.net.common.tasks import in_background
 from tercet.sim.common.objects import ObjectId

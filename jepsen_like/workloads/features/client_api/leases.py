@@ -18,10 +18,10 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import Lease, LeaseLost
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.keys.txn_builder import Key
-from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import KeyValue
 from tercet.sim.common.objects import ObjectId
 

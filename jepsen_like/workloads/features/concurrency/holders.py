@@ -9,8 +9,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
 from tercet.jepsen_like.history.format import Operation
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost, seconds_until_expiry
-from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import Delete, Put
 from tercet.sim.common.objects import ObjectId
 

@@ -23,10 +23,10 @@ from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
 from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost, open_lease
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN

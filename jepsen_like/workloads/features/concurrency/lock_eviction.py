@@ -15,8 +15,9 @@ from typing import Final
 from tercet.core.rpc_errors import MUTEX_SESSION_EXPIRED, RpcError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost
-from tercet.net.client.recipes.mutex import LockHandle, enqueue_contender
+from tercet.net.client.recipes.contenders import enqueue_contender
 from tercet.net.client.rpc import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN

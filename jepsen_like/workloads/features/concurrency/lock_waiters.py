@@ -13,9 +13,11 @@ from typing import Final
 import trio
 
 from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost
+from tercet.net.client.recipes.contenders import recipe_label
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.recipes.mutex import LockHandle, NotAcquired, recipe_label
+from tercet.net.client.recipes.mutex import NotAcquired
 from tercet.net.client.rpc.values import KeyValue
 
 from ..base import Anomaly, FeatureClient

@@ -13,8 +13,8 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.holding.conflict import Conflict
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.keys.transaction import Transaction
-from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.rpc import RpcClient
 from tercet.net.statemachine.base import StateMachine

@@ -26,7 +26,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.holding.conflict import Conflict
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.rpc.errors import SessionExpired
 from tercet.net.common.tasks import in_background
 from tercet.net.statemachine.calls import sessions

@@ -14,7 +14,7 @@ from typing import Final, Literal, TypeAlias
 import trio
 
 from tercet.core.errors import Rejected, TercetError
-from tercet.net.client.recipes.work.attempt import Attempt
+from tercet.net.client.holding.attempt import Attempt
 from tercet.net.client.rpc import RpcClient
 
 from ..base import OpenClient

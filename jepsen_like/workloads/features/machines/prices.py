@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Final
 import trio
 
 from tercet.core.errors import TercetError, Unavailable
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.machines import state_machines
-from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.recipes.spread import runner
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query

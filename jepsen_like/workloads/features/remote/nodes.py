@@ -13,7 +13,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client, attach_member
 from tercet.net.client.cluster.leadership import LeadershipSource
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.spread.runner import LOGGER as SPREAD_LOGGER
 from tercet.net.client.remote.driver import LOGGER as REMOTE_LOGGER
 from tercet.net.client.rpc import RpcClient

@@ -13,7 +13,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
-from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.remote.method import remote
 from tercet.net.client.remote.target import Stream
 from tercet.net.common.tasks import in_background

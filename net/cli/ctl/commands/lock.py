@@ -10,7 +10,7 @@ import trio
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.recipes.mutex import recipe_label
+from tercet.net.client.recipes.contenders import recipe_label
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common import portable

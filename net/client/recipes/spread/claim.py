@@ -12,9 +12,9 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.common.task_events import Reason
 
 from ...holding.conflict import Conflict
+from ...holding.handle import LockHandle
 from ...holding.lease import Lease
 from ...rpc.encoding import decode
-from ..mutex import LockHandle
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ const PAGE_SIZE = 25;
 const LISTED_MAX = 1000;
 const WAITERS_SHOWN = 20;
 const LABEL_BYTES = 200;
-/** The value of a contender, except in an election: `recipe_label` in client/recipes/mutex.py. */
+/** The value of a contender, except in an election: `recipe_label` in client/recipes/contenders.py. */
 const RECIPE_LABEL = /^tercet:(lock|semaphore|barrier):([1-9]\d*)(?: (.*))?$/s;
 
 function isContender(name, kv) {

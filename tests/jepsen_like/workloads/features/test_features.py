@@ -44,12 +44,13 @@ from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client.holding import lease
+from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.keys.txn_builder import Key
 from tercet.net.client.recipes import barrier
 from tercet.net.client.recipes.backlog import Backlog
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
+from tercet.net.client.recipes.mutex import WaitQueue
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
 from tercet.net.client.rpc.values import GetResult

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.recipes.mutex import contender_key
+from tercet.net.client.recipes.contenders import contender_key
 
 from tests.support.net.client.recipes import (
     RecipeEnv,

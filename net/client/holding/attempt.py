@@ -7,8 +7,8 @@ from typing import NoReturn, TypeVar
 
 import trio
 
-from ...holding.lease import Lease
-from ..mutex import LockHandle
+from .handle import LockHandle
+from .lease import Lease
 
 T = TypeVar("T")
 
