@@ -2,7 +2,7 @@
 
 asyncio has no public way to learn what a task waits for. This module is the only one that reads its private
 attributes. If one is missing, the task is still cancelled every ``PAUSE_SECONDS``. A program that has
-imported AnyIO is cancelled through AnyIO's public interface, so that its shields and task groups work.
+imported AnyIO is cancelled through AnyIO's cancel scopes, so that its shields and task groups work.
 """
 
 from __future__ import annotations
@@ -84,6 +84,8 @@ class _Scanner:
         self._repeated: dict[Callable[[_Scan], None], None] = {}  # an ordered set
         #: The cancellations that have started and not stopped, by task, except those that AnyIO delivers.
         self.started: dict[asyncio.Task[Any], set[RepeatedCancellation]] = {}
+        #: The AnyIO scopes that are cancelled only until their task has left its shields.
+        self.deferred: set[object] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -160,17 +162,17 @@ class RepeatedCancellation:
 
     def cancel_once(self) -> None:
         """Cancel the task as a ``TaskGroup`` would, so that its cleanup can wait."""
-        self._cancel_each([self._task])
+        self._task.cancel()
 
     def cancel_again_if_dropped(self) -> None:
         """Repeat ``cancel_once`` for code that has dropped it, as ``wait_for`` can on Python 3.11."""
         self._scanner.call_soon(lambda scan: self._cancel_each(_dropped_cancellations(self._task, scan)))
 
     def _cancel_each(self, tasks: list[asyncio.Task[Any]]) -> None:
-        if tasks and self._contains_shield():
-            self.start()  # ``task.cancel`` would ignore the shield, and abandon a worker thread
-        else:
-            for task in _sorted_by_name(tasks):
+        for task in _sorted_by_name(tasks):
+            if task is self._task:
+                self.cancel_once()
+            else:
                 task.cancel()
 
     def stop(self, _: object = None) -> None:
@@ -189,10 +191,6 @@ class RepeatedCancellation:
 
     def is_shielded(self) -> bool:
         """In the task: return whether a shield keeps the cancellation from it."""
-        return False
-
-    def _contains_shield(self) -> bool:
-        """From outside the task: return whether it, or a task of its groups, is inside an AnyIO shield."""
         return False
 
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
@@ -255,16 +253,9 @@ class RepeatedCancellation:
         """Cancel the task, and call ``_after_step`` once the task has run again."""
         self._cancellations_left_in_burst -= 1
         self._cancel()
-        if self._is_after_step_pending:
-            return
-        # The task is either scheduled to run, or awaits a future. In both cases, its own callback was added
-        # first, so ``_after_step`` runs right after it.
-        self._is_after_step_pending = True
-        self._watched_future = _awaited_future(self._task)
-        if self._watched_future is None:
-            self._task.get_loop().call_soon(self._after_step)
-        else:
-            self._watched_future.add_done_callback(self._after_step)
+        if not self._is_after_step_pending:
+            self._is_after_step_pending = True
+            self._watched_future = _call_after_step(self._task, self._after_step)
 
     def _after_step(self, _: object = None) -> None:
         """Continue the burst after the task has run and suspended again."""
@@ -313,9 +304,39 @@ class _AnyioCancellation(RepeatedCancellation):
         self._count_before_cancelling = self._task.cancelling()
         # This comes first, so that the scan runs while the cancelled tasks still await their children.
         self._scanner.repeat(self._on_scan)
+        self._scanner.deferred.discard(self._cancel_scope)
         self._cancel_scope.cancel()
         for abandoned in self._abandoned:
             abandoned._update_shield()
+
+    def cancel_once(self) -> None:
+        """Wait until the task has left its shields, which ``task.cancel`` would ignore."""
+        scope = self._cancel_scope
+        if not self._is_in_shield():
+            self._task.cancel()  # an AnyIO group passes that on, and respects the shields of its tasks
+        elif self._abandoned or not hasattr(scope, "_cancel_handle"):
+            self.start()  # the task cannot leave that shield, or this AnyIO's scopes cannot be reset
+        elif not scope.cancel_called:
+            self._scanner.deferred.add(scope)
+            _call_after_step(self._task, self._cancel_unless_shielded)
+            scope.cancel()  # a worker thread may poll ``anyio.from_thread.check_cancelled``
+
+    def _cancel_unless_shielded(self, _: object = None) -> None:
+        """Replace the scope's cancellation, which would also reach the cleanup, before AnyIO delivers it."""
+        scope = self._cancel_scope
+        if scope not in self._scanner.deferred:
+            return  # ``start`` has made it last
+        if self._is_in_shield() and not self._task.done():
+            _call_after_step(self._task, self._cancel_unless_shielded)
+            return
+        self._scanner.deferred.remove(scope)
+        if scope._cancel_handle is not None:
+            scope._cancel_handle.cancel()
+        scope._cancel_handle = None
+        scope._cancel_called = False  # AnyIO has no public way to withdraw a cancellation
+        # If ``check_cancelled`` has raised its error, which names the scope, the cleanup has already begun.
+        if not any(f"{id(scope):x}" in str(error) for error in _handled_cancellations(self._task)):
+            self._task.cancel()
 
     def stop(self, _: object = None) -> None:
         """Also exit the cancel scopes. If the caller cannot, they remain, and cancel nothing."""
@@ -350,11 +371,13 @@ class _AnyioCancellation(RepeatedCancellation):
     def is_shielded(self) -> bool:
         return self.has_cancelled and self._anyio.current_effective_deadline() > -inf
 
-    def _contains_shield(self) -> bool:
+    def _is_in_shield(self) -> bool:
         scopes = [self._inner_scope]
         for scope in scopes:  # AnyIO has no public way to list the scopes of another task
             scopes.extend(getattr(scope, "_child_scopes", ()))
-        return any(scope.shield for scope in scopes)
+        return any(
+            scope.shield and getattr(scope, "_host_task", self._task) is self._task for scope in scopes
+        )
 
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
         return self._anyio.current_effective_deadline() == -inf or super().has_other_cause(error)
@@ -483,18 +506,30 @@ def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     return getattr(task, "_fut_waiter", None)
 
 
+def _call_after_step(task: asyncio.Task[Any], callback: Callable[..., None]) -> asyncio.Future[Any] | None:
+    """Call back right after the task's next step, whose own callback is older. Return what it awaits."""
+    future = _awaited_future(task)
+    if future is None:
+        task.get_loop().call_soon(callback)
+    else:
+        future.add_done_callback(callback)
+    return future
+
+
 def _dropped_cancellations(task: asyncio.Task[Any], scan: _Scan) -> list[asyncio.Task[Any]]:
     """Return those of a cancelled task and its cancelled descendants that are not in their cleanup."""
     children = [child for child in scan.children(task) if child.cancelling() and not child.done()]
     if children:
         return [dropped for child in children for dropped in _dropped_cancellations(child, scan)]
+    return [] if any(_handled_cancellations(task)) else [task]
+
+
+def _handled_cancellations(task: asyncio.Task[Any]) -> Iterator[asyncio.CancelledError]:
     # A coroutine that is suspended in ``except``, ``finally`` or ``__aexit__`` refers to the exception.
     coroutine: object = task.get_coro()
     while coroutine is not None:
-        if any(isinstance(referent, asyncio.CancelledError) for referent in gc.get_referents(coroutine)):
-            return []
+        yield from (each for each in gc.get_referents(coroutine) if isinstance(each, asyncio.CancelledError))
         coroutine = getattr(coroutine, "cr_await", None)
-    return [task]
 
 
 def _sorted_by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:

@@ -85,6 +85,35 @@ async def test_shielded_section_of_a_method_is_completed(site: Site) -> None:
         assert steps == ["begun", "committed"]
 
 
+@on_site("anyio")
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_cleanup_after_a_shield_can_wait_unless_the_key_is_lost(
+    site: Site, is_taken_over: bool
+) -> None:
+    steps = []
+
+    async def commit() -> None:
+        try:
+            with anyio.CancelScope(shield=True):
+                steps.append("begun")
+                await sleep(2)
+            await sleep(FOREVER)
+        finally:
+            steps.append("cancelled")
+            await sleep(1)
+            steps.append("cleaned")
+
+    await site.serve(site.callee, Script(commit), "s")
+    job = site.start(site.caller.at("s").call, Script.run)
+    await until(lambda: steps)
+    if is_taken_over:
+        await site.serve(site.caller, Script(commit), "s")
+    else:
+        job.cancel()
+    await sleep(4)
+    assert steps == (["begun", "cancelled"] if is_taken_over else ["begun", "cancelled", "cleaned"])
+
+
 @on_site("asyncio", "anyio")
 @pytest.mark.parametrize(("end", "seconds"), [("cancellation", 5.4), ("takeover", 0.5)])
 async def test_method_that_drops_a_cancellation_gets_another(site: Site, end: str, seconds: float) -> None:

@@ -72,10 +72,67 @@ def test_cleanup_can_outlast_the_ttl(call: Any, drops_cancellation: bool) -> Non
     run(scenario)
 
 
-def test_loss_during_a_cleanup_interrupts_it() -> None:
+async def sleep_in_a_shield() -> None:
+    with anyio.CancelScope(shield=True):
+        await asyncio.sleep(1.5 * TTL)
+    await asyncio.sleep(60)
+
+
+async def sleep_in_threads() -> None:
+    while True:
+        await anyio.to_thread.run_sync(time.sleep, 1.5 * TTL)
+
+
+async def poll_in_a_thread() -> None:
+    def poll() -> None:
+        for _ in range(120):
+            anyio.from_thread.check_cancelled()
+            time.sleep(0.5)
+
+    await anyio.to_thread.run_sync(poll)
+
+
+async def sleep_in_an_anyio_group(body: Work) -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(sleep_in_threads)
+        await body()
+    await asyncio.sleep(60)
+
+
+def test_cleanup_can_wait_and_write_after_a_cancellation_in_a_shield() -> None:
+    works: dict[str, Work] = {
+        "shield": sleep_in_a_shield,
+        "threads": sleep_in_threads,
+        "polling thread": poll_in_a_thread,
+        "shielded child": partial(sleep_in_an_anyio_group, anyio.sleep_forever),
+        "shielded parent": partial(sleep_in_an_anyio_group, sleep_in_a_shield),
+    }
+
     async def task(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
         try:
-            await asyncio.sleep(60)
+            await works[key]()
+        finally:
+            await asyncio.sleep(TTL)
+            await db.put(f"saved/{key}", str(time.monotonic()), held=held)
+
+    async def scenario(db: tercet.Client) -> None:
+        async with db.spread("work", works, task, db, ttl=TTL):
+            await asyncio.sleep(1)
+            left_at = time.monotonic()
+        saved = await db.range(prefix="saved/")
+        delays = {row.key.removeprefix("saved/"): float(row.value) - left_at for row in saved}
+        assert delays.keys() == works.keys()
+        assert delays.pop("polling thread") < 1.5 * TTL
+        assert all(1.5 * TTL < delay < 3 * TTL for delay in delays.values()), delays
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("work", [partial(asyncio.sleep, 60), sleep_in_a_shield], ids=["sleep", "shield"])
+def test_loss_during_a_cleanup_interrupts_it(work: Work) -> None:
+    async def task(db: tercet.Client, key: str, held: tercet.LockHandle) -> None:
+        try:
+            await work()
         finally:
             await db._rpc.lease_revoke(held.lease.id)
             await asyncio.sleep(60)
@@ -84,7 +141,7 @@ def test_loss_during_a_cleanup_interrupts_it() -> None:
         async with db.spread("work", ["a"], task, db, ttl=30):
             await asyncio.sleep(1)
             left_at = time.monotonic()
-        assert time.monotonic() - left_at < 3
+        assert time.monotonic() - left_at < 3 * TTL
 
     run(scenario)
 
