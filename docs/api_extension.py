@@ -35,10 +35,22 @@ class PublicApi(griffe.Extension):
             if entry.is_attribute and (callable(value) or value is tercet.UNFENCED):
                 entry.docstring = griffe.Docstring(value.__doc__, parent=entry)
                 entry.labels.clear()
+            members = _merge_parts(entry) if value is tercet.Client else entry.members.values()
             if inspect.isclass(value):
                 entry.bases = _nearest_public_base(value, entry, public)
-            for member in (entry, *entry.members.values()):
+            for member in (entry, *members):
                 _prepare(member)
+
+
+def _merge_parts(client: griffe.Class) -> list[Any]:
+    """Show the methods of the internal bases of ``Client`` as its own, in order. Return all its members."""
+    parts = [client.mro()[-1], *client.resolved_bases, client]  # it starts with their common base
+    members = [member for part in parts for member in part.members.values()]
+    client.members = {
+        member.name: member if member.parent is client else griffe.Alias(member.name, member, parent=client)
+        for member in members
+    }
+    return members
 
 
 def _nearest_public_base(kind: type, entry: griffe.Class, public: dict[object, Any]) -> list[Any]:

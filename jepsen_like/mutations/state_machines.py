@@ -10,7 +10,8 @@ from typing import Any
 from tercet.core.command import ApplyResult
 from tercet.core.machine_rows import MachineRows, Writes
 from tercet.core.wire.proto.machines_pb2 import SubscriptionRequest
-from tercet.net.client.machines.state_machines import NamedSubscription, Subscription
+from tercet.net.client.machines.subscription import Subscription
+from tercet.net.client.recipes.named_subscription import NamedSubscription
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.replica.requests import Requests

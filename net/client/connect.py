@@ -1,10 +1,11 @@
-"""``connect``: create a ``Client`` for a real or a simulated cluster."""
+"""``connect`` and ``connect_sync``: create a client for a real or a simulated cluster, with its bridge."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import PurePath
-from typing import Literal
+from typing import TYPE_CHECKING, Literal, ParamSpec
 
 from ..common.address import read_endpoint, read_url
 from ..common.user_input import check_seconds, displayable, split_addresses
@@ -15,12 +16,18 @@ from ..tls.directory import client_tls, reject_plaintext
 from ..tls.secret import Secret, SecretArgument, certificate_user, find_secret
 from ..tls.settings import ClientTls
 from ..world import CURRENT_WORLD, World
-from .client import Client
+from .client import Client, rpc_client_of
 from .rpc.client import open_client
 from .rpc.connection import DEFAULT_KEEPALIVE, PROBE_FRACTION, KeepaliveParams
 from .rpc.connector import PROTOCOLS
 from .rpc.endpoints import IMPLICIT_ENDPOINTS
 from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
+
+if TYPE_CHECKING:
+    from .bridges.asyncio_bridge import AsyncioScope
+    from .bridges.sync import SyncClient
+
+P = ParamSpec("P")
 
 DEFAULT_ENDPOINT = "localhost:2379"
 
@@ -183,7 +190,41 @@ def connect(
     )
     if given is None:
         IMPLICIT_ENDPOINTS.send(client.connector.endpoints)
-    return Client(client, auto_sync_interval)
+    return Client(client, auto_sync_interval, bridge=bridge_to_asyncio)
+
+
+def bridge_to_asyncio(db: Client) -> AsyncioScope:
+    """Return a scope that opens ``db`` in a Trio thread, and yields its proxy for asyncio."""
+    from .bridges.asyncio_bridge import AsyncioScope  # lazy: Trio programs never need it
+
+    client = rpc_client_of(db)
+    scope = AsyncioScope(db, client.request_timeout)
+    client.ping_application = scope.thread.ping
+    return scope
+
+
+def _with_arguments_of(create: Callable[P, Client]) -> Callable[P, SyncClient]:
+    """Define ``connect_sync`` so that type checkers give it the parameters of ``create``."""
+
+    def connect_sync(*args: P.args, **kwargs: P.kwargs) -> SyncClient:
+        """Create a ``SyncClient``, for scripts and threaded servers. The arguments are those of ``connect``.
+
+        Use it in ``with``, or keep it in a global variable for the life of the program.
+
+        Example::
+
+            with tercet.connect_sync(timeout=10) as db:
+                db.put("greeting", "hello")
+                assert db.get("greeting") == "hello"
+        """
+        from .bridges.sync import SyncClient  # lazy: async programs never need it
+
+        return SyncClient(partial(create, *args, **kwargs))
+
+    return connect_sync
+
+
+connect_sync = _with_arguments_of(connect)
 
 
 def _secret_of(

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVarTuple
+from typing import Final, TypeVarTuple
 
 import trio
 
 Ts = TypeVarTuple("Ts")
+
+#: An iterator with a backlog yields after this many seconds, so that it delays no timeout or lease renewal.
+BUSY_SECONDS_MAX: Final = 0.005  # Fixed: Python's interval for switching between threads.
 
 
 @asynccontextmanager

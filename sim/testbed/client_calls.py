@@ -90,19 +90,20 @@ def format_arguments(
 def report_client_calls() -> Iterator[None]:
     """Report each request, and each acquisition and release of a lock, that a host makes in the body."""
     originals = {
-        name: method
-        for name, method in vars(Client).items()
+        (part, name): method
+        for part in Client.__mro__
+        for name, method in vars(part).items()
         if name in _SCOPES or (iscoroutinefunction(method) and not name.startswith("_"))
     }
-    for name, method in originals.items():
+    for (part, name), method in originals.items():
         wrap = _wrap_scope if name in _SCOPES else _wrap_request
-        setattr(Client, name, wrap(method))
+        setattr(part, name, wrap(method))
     try:
         with wrapped(Operation, "__init__", _bridge_caller):
             yield
     finally:
-        for name, method in originals.items():
-            setattr(Client, name, method)
+        for (part, name), method in originals.items():
+            setattr(part, name, method)
 
 
 def calling_line() -> SourceLine | None:

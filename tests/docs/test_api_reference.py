@@ -42,7 +42,7 @@ def public_definitions() -> Iterator[tuple[str, Any]]:
 
     Unlike the objects, the source also has the overloads, and the declarations of the synchronous client.
     """
-    for value in PUBLIC.values():
+    for value in (*PUBLIC.values(), *tercet.Client.__mro__[1:-1]):
         if value is tercet.UNFENCED:  # a constant
             continue
         root = definitions(inspect.getfile(inspect.unwrap(value))).get(value.__name__)

@@ -41,6 +41,7 @@ NOT_DRIVERS = {
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",
     "net/client/holding/fencing.py",  # it needs the real process ID to detect a fork
+    "net/client/rpc/lifetime.py",  # likewise
     "net/client/web/lifespan.py",  # these three stop the program's own process
     "net/client/web/web_server.py",
     "net/client/web/web_worker.py",

@@ -1,4 +1,5 @@
-"""Run the Trio client from asyncio and from blocking code.
+"""Run the Trio client from asyncio and from blocking code. Requests and retries belong in the layers below.
 
-The bridges own a Trio thread and pass calls to it. Requests and retries belong in the rest of ``client``.
+``asyncio_bridge`` and ``blocking_bridge`` have the proxies, which pass each call to a ``trio_thread``.
+``sync`` declares the blocking types. Calls between processes stay on asyncio, through ``asyncio_loop``.
 """

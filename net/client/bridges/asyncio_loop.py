@@ -20,7 +20,7 @@ import trio
 
 from tercet.core.remote.circuit import TICK_SECONDS, Waitable
 from tercet.core.remote.packets import SILENCE_SECONDS, Link
-from tercet.net.common.tasks import in_background
+from tercet.net.common.tasks import BUSY_SECONDS_MAX, in_background
 from tercet.net.connections.pipes import ConnectionPipe, Pipe
 from tercet.net.world import DetachedConnection, detached
 
@@ -33,10 +33,10 @@ from .asyncio_cancellation import (
     shield_from_anyio,
     uses_anyio,
 )
-from .bridge import BUSY_SECONDS_MAX, ITEMS_PER_YIELD
+from .bridge import ITEMS_PER_YIELD
 
 if TYPE_CHECKING:
-    from .trio_thread import ForkGuard
+    from ..rpc.lifetime import ForkGuard
 
 T = TypeVar("T")
 

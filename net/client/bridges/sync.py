@@ -1,4 +1,4 @@
-"""The synchronous client: ``net.client.bridges.blocking_bridge`` applied to ``Client``, and its static types.
+"""The synchronous client: ``blocking_bridge`` applied to ``Client``, and its static types.
 
 Nothing here implements an operation. The method declarations exist only for type checkers and editors;
 ``tests/net/client/bridges/test_sync_client_types.py`` compares them with the async classes.
@@ -31,8 +31,7 @@ from tercet.core.remote.keys import check_key
 from ...common.cluster_health import Health
 from ...common.user_input import check_seconds
 from ...real.world import RealClock
-from ..client import Client
-from ..connect import connect
+from ..client import Client, rpc_client_of
 from ..holding.handle import Fence, LockHandle
 from ..holding.lease import Lease
 from ..keys.txn_builder import TxnOp, TxnResult
@@ -40,10 +39,10 @@ from ..keys.values import Event, Listing
 from ..mirror.config import mirror_config
 from ..recipes.health import HealthCheck
 from ..recipes.queue import QueueItem
+from ..rpc.lifetime import CannotWait
 from ..rpc.values import Compare, KeyValue, Member, Status
 from .blocking_bridge import BlockingProxy, Connector, SyncIterator, blocking_method
 from .sync_mirror import SyncMirror
-from .trio_thread import CannotWait
 
 if TYPE_CHECKING:
     from tercet.net.statemachine.base import StateMachine
@@ -106,7 +105,7 @@ class SyncClient:
 
     def __init__(self, create: Callable[[], Client]) -> None:
         client = create()  # report invalid arguments now instead of at the first request
-        self._connector = Connector(create, client._rpc.request_timeout)
+        self._connector = Connector(create, rpc_client_of(client).request_timeout)
         self._proxy = BlockingProxy(self._connector, lambda session: session.value)
 
     def __enter__(self) -> Self:
@@ -381,25 +380,3 @@ class SyncRegistry(Protocol[AnyStr]):
     ) -> AbstractContextManager[None]: ...
     def instances(self, *, serializable: bool = False) -> dict[AnyStr, AnyStr]: ...
     def changes(self) -> SyncIterator[dict[AnyStr, AnyStr]]: ...
-
-
-def _with_arguments_of(create: Callable[P, Client]) -> Callable[P, SyncClient]:
-    """Define ``connect_sync`` so that type checkers give it the parameters of ``create``."""
-
-    def connect_sync(*args: P.args, **kwargs: P.kwargs) -> SyncClient:
-        """Create a ``SyncClient``, for scripts and threaded servers. The arguments are those of ``connect``.
-
-        Use it in ``with``, or keep it in a global variable for the life of the program.
-
-        Example::
-
-            with tercet.connect_sync(timeout=10) as db:
-                db.put("greeting", "hello")
-                assert db.get("greeting") == "hello"
-        """
-        return SyncClient(partial(create, *args, **kwargs))
-
-    return connect_sync
-
-
-connect_sync = _with_arguments_of(connect)

@@ -1,1 +1,1 @@
-"""Operations on the cluster itself: its health, its leadership and its snapshots."""
+"""Administration: health and transfers in ``operations``, a member's ``leadership``, and snapshots."""

@@ -1,1 +1,1 @@
-"""The client's interface to user-defined state machines."""
+"""State machines: ``calls`` encodes commands and queries for ``rpc``, and ``subscription`` polls events."""

@@ -10,8 +10,8 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import TASK_ATTEMPTS, TaskAttempt
 from tercet.net.world import World
 
-from ..bridges.bridge import TaskNotAsync
 from ..holding.handle import LockHandle
+from .task_binding import TaskNotAsync
 from .task_errors import is_bug
 from .task_log import TaskLog
 

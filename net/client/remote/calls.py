@@ -13,8 +13,8 @@ from tercet.core.remote.frames import Outcome
 from tercet.core.rpc_errors import Status
 from tercet.net.connections.backoff import Backoff
 
-from ..bridges.trio_thread import ClientClosed
 from ..rpc.errors import rpc_error
+from ..rpc.lifetime import ClientClosed
 from .directory import Directory, Route
 from .driver import EndpointDriver
 from .failure import RemoteError, raise_failure

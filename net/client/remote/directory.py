@@ -16,11 +16,11 @@ from tercet.core.errors import TercetError
 from tercet.core.remote.keys import Address, address_of, end_of, read_value, service_prefix
 from tercet.net.connections.backoff import Backoff
 
-from ..bridges.trio_thread import ClientClosed
 from ..holding.lease import LeaseLost
 from ..keys.observe import is_transient
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterRestored, Compacted
+from ..rpc.lifetime import ClientClosed
 from ..rpc.values import KeyValue
 
 #: A copy that nothing has used for one or two such periods is dropped.

@@ -14,9 +14,9 @@ from tercet.core.remote.callee import Task
 from tercet.core.remote.circuit import Waitable
 from tercet.core.remote.frames import Outcome
 from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTaskEvent
+from tercet.net.common.tasks import BUSY_SECONDS_MAX
 from tercet.net.common.user_errors import exc_info_of
 
-from ..bridges.bridge import BUSY_SECONDS_MAX
 from ..holding.handle import LockHandle
 from ..recipes.task_errors import class_names, describe_error, is_bug
 from .driver import LOGGER, EndpointDriver

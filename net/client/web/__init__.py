@@ -1,1 +1,1 @@
-"""A client in the lifespan of a web application."""
+"""Web applications: ``lifespan`` retries a start, and ``web_worker`` ends a worker whose client is lost."""

@@ -10,7 +10,7 @@ from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.ownership import OwnedKey
 from tercet.net.client.keys.observe import Observer
 from tercet.net.client.keys.transaction import Transaction
-from tercet.net.client.machines.state_machines import Subscription
+from tercet.net.client.machines.subscription import Subscription
 from tercet.net.client.recipes.mutex import WaitQueue
 from tercet.net.client.rpc.batcher import Target, _Batch
 from tercet.net.client.rpc.commands import CommandSender

@@ -20,7 +20,8 @@ import trio
 import tercet
 from tercet.core.rpc_errors import EMPTY_KEY, Status
 from tercet.core.v2.errors import Reason, V2Error
-from tercet.net.client.bridges.trio_thread import ClientClosed, Stalled, TrioThread
+from tercet.net.client.bridges.trio_thread import Stalled, TrioThread
+from tercet.net.client.rpc.lifetime import ClientClosed
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 

@@ -22,8 +22,8 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tests.support.plans import faults_for
 
 CLIENT = "tercet.net.client."
-#: The modules without operations. ``rpc`` exports only errors and value types, and ``sync`` wraps Client.
-INTERNAL = (f"{CLIENT}rpc.", f"{CLIENT}bridges.", f"{CLIENT}sync")
+#: The modules without operations. ``rpc`` exports only errors and value types, and ``bridges`` wraps Client.
+INTERNAL = (f"{CLIENT}rpc.", f"{CLIENT}bridges.")
 PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 
 #: The operations that no workload can use, by class or by full name, with the reason.
@@ -72,7 +72,8 @@ def public_classes() -> dict[str, type]:
 
 def operations_of(owner: type) -> Iterator[tuple[str, Callable[..., Any]]]:
     """Yield the names and functions of the public methods and properties that a class defines."""
-    for name, value in vars(owner).items():
+    parts = owner.__mro__ if owner is tercet.Client else [owner]
+    for name, value in [item for part in parts for item in vars(part).items()]:
         if not name.startswith("_") or name in PROTOCOL_METHODS:
             function = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
             if inspect.isfunction(function):
@@ -99,7 +100,7 @@ def test_default_workloads_use_every_public_operation(monkeypatch: pytest.Monkey
         for name, function in list(operations_of(owner)):
             unused.add(f"{class_name}.{name}")
             wrapper: Any = recording(function, f"{class_name}.{name}", unused)
-            original = vars(owner)[name]
+            original = inspect.getattr_static(owner, name)
             if isinstance(original, property | classmethod | staticmethod):
                 wrapper = type(original)(wrapper)
             monkeypatch.setattr(owner, name, wrapper)

@@ -156,7 +156,8 @@ def async_members() -> set[str]:
     public = {name: getattr(tercet, name) for name in tercet.__all__}
     classes = list(filter(inspect.isclass, public.values()))
     for kind in classes:
-        public |= {f"{kind.__name__}.{name}": value for name, value in vars(kind).items() if name[0] != "_"}
+        members = inspect.getmembers(kind) if kind is tercet.Client else vars(kind).items()
+        public |= {f"{kind.__name__}.{name}": value for name, value in members if name[0] != "_"}
     kinds = [kind.__name__ for kind in classes if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__")]
     async_type = re.compile(rf"(\w*Async\w+|Awaitable|Coroutine|{'|'.join(kinds)})\b")
     return {

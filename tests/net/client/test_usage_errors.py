@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, make_dataclass
 from types import SimpleNamespace
@@ -169,3 +170,14 @@ def test_subscription_to_an_unknown_state_machine_raises_instead_of_waiting() ->
         assert raised.value.code == Status.NOT_FOUND
 
     with_client(test)
+
+
+def test_error_of_python_names_the_public_class() -> None:
+    with pytest.raises(TypeError, match=r"^Client\.put\(\) missing"):
+        tercet.connect().put("key")  # type: ignore[call-arg, unused-coroutine]
+
+
+def test_client_without_a_bridge_rejects_asyncio() -> None:
+    db = tercet.Client(rpc_client_of(tercet.connect()))
+    with pytest.raises(RuntimeError, match="only on Trio"):
+        asyncio.run(db.__aenter__())

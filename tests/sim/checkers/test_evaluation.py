@@ -12,7 +12,7 @@ import trio
 from tercet.jepsen_like.mutations import resolve_mutation
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.workloads.features.machines.exactly_once import Meter
-from tercet.net.client.machines.state_machines import call_machine
+from tercet.net.client.machines.calls import call_machine
 from tercet.net.statemachine.calls.sessions import Sessions, _Session
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.errors import Failure

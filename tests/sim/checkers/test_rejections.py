@@ -10,7 +10,7 @@ import pytest
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.jepsen_like.workloads.features.machines.upgrades import Tally
-from tercet.net.client.machines.state_machines import call_machine
+from tercet.net.client.machines.calls import call_machine
 from tercet.net.client.rpc.batcher import Target
 from tercet.net.client.rpc.channel import GrpcChannel
 from tercet.net.client.rpc.commands import CommandSender

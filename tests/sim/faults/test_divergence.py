@@ -18,7 +18,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.workloads.features.machines.upgrades import Tally, TallyNext
 from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
-from tercet.net.client.machines.state_machines import call_machine
+from tercet.net.client.machines.calls import call_machine
 from tercet.net.common.work_budget import WorkBudget
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.evolution.schema import stored_schemas

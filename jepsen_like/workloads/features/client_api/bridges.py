@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 import trio
 
 from tercet.net.client.client import Client, rpc_client_of
+from tercet.net.client.connect import bridge_to_asyncio
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.mutex import NotAcquired
 from tercet.net.client.rpc import open_client
@@ -77,7 +78,9 @@ async def run_client_bridges(feature: FeatureClient) -> None:
 
 
 def _create_client(feature: FeatureClient) -> Client:
-    return Client(feature.context.client(request_timeout=_REQUEST_SECONDS, login=LOGIN))
+    return Client(
+        feature.context.client(request_timeout=_REQUEST_SECONDS, login=LOGIN), bridge=bridge_to_asyncio
+    )
 
 
 async def _work(
@@ -152,9 +155,8 @@ async def _watch(feature: FeatureClient, application: Application) -> None:
 
         def create() -> Client:
             world = proxy.world
-            return Client(
-                open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN, keepalive=KEEPALIVE)
-            )
+            rpc = open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN, keepalive=KEEPALIVE)
+            return Client(rpc, bridge=bridge_to_asyncio)
 
         client = application.connect(create)
         db = await application.run(client.__aenter__)

@@ -21,7 +21,8 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.holding.conflict import Conflict
 from tercet.net.client.holding.lease import LeaseLost
 from tercet.net.client.keys.observe import is_transient
-from tercet.net.client.machines.state_machines import EventsLost, NamedSubscription, Subscription
+from tercet.net.client.machines.subscription import EventsLost, Subscription
+from tercet.net.client.recipes.named_subscription import NamedSubscription
 from tercet.net.statemachine.calls.subscriptions import pseudo_method_name
 from tercet.net.statemachine.rows import layout
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.machines.state_machines import EVENTS, EventsLost
+from tercet.net.client.machines.subscription import EVENTS, EventsLost
 from tercet.net.client.rpc.batcher import CALL, OPEN_SESSION
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.classes.definition import definition_of

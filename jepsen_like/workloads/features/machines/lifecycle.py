@@ -22,7 +22,7 @@ from typing import Any, Final
 from tercet.core.errors import Rejected
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.machines.state_machines import Subscription
+from tercet.net.client.machines.subscription import Subscription
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.common.objects import ObjectId

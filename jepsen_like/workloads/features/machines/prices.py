@@ -15,7 +15,7 @@ import trio
 
 from tercet.core.errors import TercetError, Unavailable
 from tercet.net.client.holding.handle import LockHandle
-from tercet.net.client.machines import state_machines
+from tercet.net.client.machines import subscription
 from tercet.net.client.recipes.spread import runner
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, convert, query
@@ -90,7 +90,7 @@ class TillClient:
 
     def start(self) -> None:
         """Run all three until the group closes."""
-        state_machines.LOGGER.set(SILENT_LOGGER)
+        subscription.LOGGER.set(SILENT_LOGGER)
         runner.LOGGER.set(SILENT_LOGGER)
         for task in (self._run_caller, self._run_subscriber, self._run_spread):
             self._group.start(task)

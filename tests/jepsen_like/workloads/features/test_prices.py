@@ -9,7 +9,7 @@ import pytest
 from tercet.core.errors import Unavailable
 from tercet.jepsen_like.campaign.plan import run_plan
 from tercet.jepsen_like.workloads.features.machines.prices import Sale, TillClient
-from tercet.net.client.machines import state_machines
+from tercet.net.client.machines import calls
 from tercet.sim.faults.catalog import Fault
 
 from tests.support.plans import seeded_plan
@@ -52,7 +52,7 @@ def test_callers_subscribers_and_row_tasks_of_both_versions_get_prices(
     [
         ("statemachine.evaluator.call_runner.version_failure", "received the price"),
         ("server.machines.queries.version_failure", "a row task of version"),
-        ("client.state_machines.Subscription._version_error", "a subscriber of version"),
+        ("client.machines.subscription.Subscription._version_error", "a subscriber of version"),
     ],
 )
 def test_missing_check_of_the_version_is_found(
@@ -71,12 +71,12 @@ def test_unconverted_result_of_an_idempotency_key_is_found(monkeypatch: pytest.M
 
 @pytest.mark.nightly
 def test_rejection_of_a_command_that_has_run_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    decode_result = state_machines._decode_result
+    decode_result = calls._decode_result
 
     def reject_late(method: Any, result: str) -> Any:
         if method.name == "sell":
             raise Unavailable("another version is active")
         return decode_result(method, result)
 
-    monkeypatch.setattr(state_machines, "_decode_result", reject_late)
+    monkeypatch.setattr(calls, "_decode_result", reject_late)
     assert any("was rejected, but has taken effect" in run_rollout(seed).reason for seed in SEEDS)

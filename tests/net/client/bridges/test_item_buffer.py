@@ -23,8 +23,8 @@ import trio
 from tercet.net.client.bridges import asyncio_bridge
 from tercet.net.client.bridges.asyncio_bridge import BUSY_SECONDS_MAX, ITEMS_PER_YIELD, AsyncioScope
 from tercet.net.client.bridges.blocking_bridge import BlockingProxy, Connector
-from tercet.net.client.bridges.trio_thread import CannotWait
 from tercet.net.client.rpc.batches import BatchedIterator
+from tercet.net.client.rpc.lifetime import CannotWait
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 BATCH = 1000

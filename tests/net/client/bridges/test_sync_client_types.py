@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 CLIENT = ROOT / "net" / "client"
 CLASSES = {
     node.name: node
-    for pattern in ("*.py", "recipes/*.py", "mirror/*.py", "remote/target.py")
+    for pattern in ("client/*.py", "bridges/sync*.py", "recipes/*.py", "mirror/*.py", "remote/target.py")
     for path in CLIENT.glob(pattern)
     for node in ast.walk(ast.parse(path.read_text()))
     if isinstance(node, ast.ClassDef)
@@ -32,7 +32,9 @@ ONLY_ASYNC = {"at", "commit", "leadership", "leave", "plain_handle", "serve", "s
 def signatures(name: str, ignored: set[str]) -> list[str]:
     """Return the public method signatures of a class. Overloads stand for their implementation."""
     kinds = ast.FunctionDef, ast.AsyncFunctionDef
-    blocks = [node.orelse if isinstance(node, ast.If) else [node] for node in CLASSES[name].body]
+    parts = [name, *map(ast.unparse, CLASSES[name].bases)] if name == "Client" else [name]
+    body = [node for part in parts for node in CLASSES[part].body]
+    blocks = [node.orelse if isinstance(node, ast.If) else [node] for node in body]
     methods = [node for block in blocks for node in block if isinstance(node, kinds)]
     methods = [node for node in methods if node.name not in ignored]
     overloads = [node for node in methods if "overload" in map(ast.unparse, node.decorator_list)]

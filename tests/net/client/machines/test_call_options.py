@@ -12,7 +12,7 @@ import trio
 import tercet
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import CallRequest
-from tercet.net.client.machines.state_machines import SUBSCRIPTION
+from tercet.net.client.recipes.named_subscription import SUBSCRIPTION
 from tercet.net.client.rpc.batcher import CALL, CALL_MANY
 from tercet.net.replica.apply import Applier
 from tercet.net.server.machines import leader, router

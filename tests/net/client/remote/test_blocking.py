@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.net.client.bridges.trio_thread import ClientClosed
+from tercet.net.client.rpc.lifetime import ClientClosed
 
 from tests.support.net.client.remote import FOREVER, SoldOut, Worker, sleep
 

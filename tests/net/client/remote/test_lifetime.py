@@ -15,8 +15,8 @@ import trio
 
 import tercet
 from tercet.core.remote import callee
-from tercet.net.client.bridges.trio_thread import ClientClosed
 from tercet.net.client.holding.fencing import Block
+from tercet.net.client.rpc.lifetime import ClientClosed
 
 from tests.support.net.client.remote import (
     FOREVER,

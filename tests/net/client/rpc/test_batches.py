@@ -13,7 +13,7 @@ import pytest
 
 import tercet
 from tercet.net.client.bridges.item_buffer import ItemBuffer
-from tercet.net.client.machines import state_machines
+from tercet.net.client.machines import subscription
 from tercet.net.client.rpc.batches import BatchedIterator
 
 from tests.support.plugins.tiers import costly_except
@@ -150,7 +150,7 @@ def test_batch_of_a_subscription_is_bounded(
             assert await step(sales) == (number, Sold(number - 1))
             assert sales.position == number
 
-    monkeypatch.setattr(state_machines, "BATCH_EVENTS_MAX", 40)
+    monkeypatch.setattr(subscription, "BATCH_EVENTS_MAX", 40)
     run(interface, test)
     assert batch_sizes == [40, 40, 20]
 

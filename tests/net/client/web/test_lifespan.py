@@ -34,7 +34,7 @@ def find_server(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Lets only ``tercet.lifespan`` act on the server in its ``return_value``."""
     find = Mock()
     monkeypatch.setattr(web_worker, "find_server", find)
-    monkeypatch.setattr("tercet.net.client.client.WebWorker.stopping_on_mismatch", lambda _: nullcontext())
+    monkeypatch.setattr(web_worker.WebWorker, "stopping_on_mismatch", lambda _: nullcontext())
     return find
 
 

@@ -11,7 +11,7 @@ import tercet
 from tercet.core.apply_version import RAISED_EVENTS
 from tercet.core.revision_raise import ROUNDED_MIN
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.client.machines.state_machines import EVENTS
+from tercet.net.client.machines.subscription import EVENTS
 
 from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
 from tests.support.plugins.tiers import costly_except

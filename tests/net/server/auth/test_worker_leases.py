@@ -14,7 +14,7 @@ import trio
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.machines_pb2 import CallManyRequest, CallManyResponse
-from tercet.net.client.machines.state_machines import call_machine
+from tercet.net.client.machines.calls import call_machine
 from tercet.net.server.machines.leader import Leader
 from tercet.net.statemachine.classes.definition import Function, definition_of
 from tercet.sim.faults.operator import LOGIN, call_unary

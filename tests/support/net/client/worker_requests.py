@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.machines.state_machines import call_machine
+from tercet.net.client.machines.calls import call_machine
 from tercet.net.client.recipes.work import worker
 from tercet.net.client.rpc.client import RpcClient
 

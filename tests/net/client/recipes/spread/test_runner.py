@@ -13,9 +13,9 @@ import tercet
 from tercet.core.rpc_errors import (
     Status,
 )
-from tercet.net.client.bridges.bridge import TaskNotAsync
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.spread.runner import Runner
+from tercet.net.client.recipes.task_binding import TaskNotAsync
 from tercet.net.common.task_events import Reason, TaskEvent
 from tercet.net.world import World
 

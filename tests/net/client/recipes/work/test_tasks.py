@@ -14,8 +14,8 @@ import trio
 
 import tercet
 from tercet.core import rpc_errors
-from tercet.net.client.bridges.bridge import TaskNotAsync
 from tercet.net.client.holding.attempt import Attempt
+from tercet.net.client.recipes.task_binding import TaskNotAsync
 from tercet.net.client.recipes.task_log import TaskLog
 from tercet.net.client.recipes.work.state import WorkerState
 from tercet.net.client.recipes.work.supervisor import worker_config
