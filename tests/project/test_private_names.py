@@ -40,7 +40,7 @@ WHITE_BOX = (
 #: These belong to Python or a dependency, although a package of Tercet has the same name.
 FOREIGN_NAMES = {"_fields", "_replace"}  # of named tuples
 FOREIGN_NAMES_BY_MODULE = {
-    "tercet.net.client.bridges.trio_thread": {"_runner"},  # of Trio
+    "tercet.net.client.bridges.trio_thread": {"_epoll", "_runner"},  # of Trio
     "tercet.sim.applications.commands.import_cache": {"_path"},  # of importlib.metadata
     "tercet.sim.applications.commands.multiprocess": {"_name"},  # of multiprocessing
     "tercet.sim.host_os.process.library_state": {"_name"},  # of Trio

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from ..rpc.batches import BatchedIterator
+from ..rpc.batches import BatchedIterator, batch_of
 
 
 class _SingleItems(BatchedIterator[Any]):
@@ -41,8 +41,7 @@ class ItemBuffer:
         self._source = iterator if isinstance(iterator, BatchedIterator) else _SingleItems(iterator)
         self._filling = trio.Lock()
         self._errors: deque[Exception] = deque()  # at most one, which arose while no item was ready
-        self.items: deque[Any] = self._source._batch
-        self.is_ready = self._source._is_ready
+        self.items, self.is_ready = batch_of(self._source)
 
     def raise_error(self) -> None:
         """Raise the stored error and forget it, if there is one."""

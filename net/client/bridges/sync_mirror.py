@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from tercet.core.errors import TercetError
 
 from ..mirror.config import MirrorConfig
-from ..mirror.mirror import Mirror
+from ..mirror.mirror import Mirror, follower_of
 from ..mirror.state import TableState
 from .blocking_bridge import BlockingProxy, Connector, SyncIterator
 
@@ -112,8 +112,8 @@ class SyncMirror(Generic[K, V]):
             # Several threads may get here together. With ``setdefault``, they all use the same copy.
             self._copies.setdefault(session, _Copy(Mirror(session.value._client, self._config)))
         copy = self._copies[session]
-        if not copy.mirror._follower.is_started:
-            session.on_trio(copy.mirror._follower.start)
+        if not follower_of(copy.mirror).is_started:
+            session.on_trio(follower_of(copy.mirror).start)
         return copy
 
 
@@ -121,5 +121,5 @@ def _stop_copies(copies: dict[Any, _Copy]) -> None:
     """Stop the copy of this process. The garbage collector may call this in any thread."""
     for session, copy in list(copies.items()):
         if not session.guard.forked:
-            session.on_trio(copy.mirror._follower.stop)
+            session.on_trio(follower_of(copy.mirror).stop)
     copies.clear()

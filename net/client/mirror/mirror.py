@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 import trio
 
@@ -165,3 +165,8 @@ class _Changes(Observer[tuple[TableState[K, V], list[K]]]):
                 return state, keys
             if state is follower.published.state:
                 await follower.wait_for_news(self._max_age - follower.age() + _EXPIRY_PAUSE_SECONDS)
+
+
+def follower_of(mirror: Mirror[Any, Any]) -> Follower:
+    """Return the follower of a mirror, for ``SyncMirror``. This is not public API."""
+    return mirror._follower

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import trio
@@ -42,3 +43,8 @@ class BatchedIterator(ABC, Generic[Item]):
             while not self._is_ready():
                 await self._refill()
             return self._batch.popleft()
+
+
+def batch_of(iterator: BatchedIterator[Item]) -> tuple[deque[Item], Callable[[], bool]]:
+    """For a bridge: return an iterator's ``_batch`` and its ``_is_ready``."""
+    return iterator._batch, iterator._is_ready

@@ -37,7 +37,6 @@ EXEMPT = {
     "LeaderHandle.plain_handle": "Only the writes of Client call it.",
     "LockHandle.fenced_call": "Only the writes of Client call it.",
     "LockHandle.plain_handle": "Only the writes of Client call it.",
-    "SyncMirror": "It wraps Mirror.",
     "Transaction.commit": "Only Client.transaction calls it.",
 }
 #: The workloads that use the public client. A run has those of one row.
