@@ -168,9 +168,9 @@ class Crossing(NamedTuple):
 
 CROSSINGS = {
     "argument": Crossing(send_argument, "statemachine/calls/caller_types", may_ignore=False),
-    "result": Crossing(get_result, "statemachine/calls/caller_types client/machines/state_machines"),
-    "stored result": Crossing(repeat_key, "statemachine/calls/repeats client/machines/state_machines"),
-    "event": Crossing(subscribe, "statemachine/calls/caller_types client/machines/state_machines"),
+    "result": Crossing(get_result, "statemachine/calls/caller_types client/machines/calls"),
+    "stored result": Crossing(repeat_key, "statemachine/calls/repeats client/machines/calls"),
+    "event": Crossing(subscribe, "statemachine/calls/caller_types client/machines/subscription"),
     "error": Crossing(catch_error, "values/error_attributes"),
     "job": Crossing(work, "statemachine/jobs/transfer client/recipes/work/worker", may_ignore=False),
     "mirrored row": Crossing(mirror, "statemachine/evolution/readers client/mirror/state"),

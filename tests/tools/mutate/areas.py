@@ -111,7 +111,8 @@ AREAS: Final = {
         " net/server/machines/leader.py net/server/machines/router.py net/membership/auto_promote.py"
         " net/startup/predecessors.py"
         " net/startup/restore.py net/startup/revision_raise.py net/config/secret.py net/client/connect.py"
-        " net/client/machines/state_machines.py",
+        " net/client/machines/calls.py net/client/machines/subscription.py"
+        " net/client/recipes/named_subscription.py",
         "tests/net/test_member*.py tests/net/test_maintenance.py tests/net/embed tests/net/tls/test_secret.py"
         " tests/net/config/test_access.py tests/net/config/test_compaction_by_size.py"
         " tests/net/server/services/test_cluster.py tests/net/server/services/test_members.py"
