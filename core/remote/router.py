@@ -6,12 +6,14 @@ each of them passes it on once more, so two members that cannot reach each other
 
 A packet is forwarded at most once, and in order. If that is impossible, the path is closed at both ends.
 The member of each end checks that end's permissions: when the circuit opens, and after each change.
+It retires the circuit when that end's token has become invalid, so only open calls outlive a login.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
@@ -98,9 +100,10 @@ class Port(Link):
 
 @dataclass(slots=True)
 class _Credentials:
-    """Those of one end of a path. Like a gRPC stream, a circuit outlives its token."""
+    """Those of one end of a path."""
 
     user: str = ""  # "" until a check has needed it
+    has_ended: bool = False  # its port no longer has a login of this user
 
 
 @dataclass(slots=True, eq=False)
@@ -212,6 +215,7 @@ class Router:
     def tick(self) -> list[Port]:
         """Call this every ``PING_SECONDS``. Return the silent ports, whose links the driver must close."""
         self._check_changed_permissions()
+        self._check_tokens()  # a logout and an expiry change no permission
         for path in list(self._searches.values()):
             path.waited_seconds += PING_SECONDS
             if path.waited_seconds > SILENCE_SECONDS:
@@ -268,7 +272,9 @@ class Router:
             self._on_leave(port)
         elif kind == REPORT and not port.member:
             port.report = body_of(data, Report)
-        elif path is not None and port is path.caller and kind in (TO_CALLEE, HANG_UP, REDACT):
+        elif kind == RETIRE and not port.member and path is not None and port is path.caller:
+            pass  # only the caller's member retires a circuit at its callee
+        elif path is not None and port is path.caller and kind in (TO_CALLEE, HANG_UP, REDACT, RETIRE):
             self._from_caller(path, kind)
         elif path is not None and port is path.callee and kind in (TO_CALLER, RESET, RETIRE):
             self._from_callee(path, kind, data)
@@ -310,9 +316,9 @@ class Router:
             for path in list(port.paths.values()):
                 self._retire(path)
 
-    def _retire(self, path: _Path) -> None:
+    def _retire(self, path: _Path, reason: str = "a member on the way is stopping") -> None:
         if path.callee is None:
-            self._close(path, "a member on the way is stopping")
+            self._close(path, reason)
         else:
             path.caller.send(packet(RETIRE, path.id))
 
@@ -408,6 +414,22 @@ class Router:
                 self._check_caller(path, path.caller_credentials)
             if path.callee_credentials is not None and path.id in self.paths:
                 self._check_callee(path, path.callee_credentials)
+        self._check_tokens()
+
+    def _check_tokens(self) -> None:
+        """Let no further call start on the paths whose caller or callee has an invalid token."""
+        if not self._auth().enabled:
+            return
+        identify = cache(self._identify)  # the paths of an endpoint share their token
+        for path in list(self.paths.values()):
+            for port, end in ((path.caller, path.caller_credentials), (path.callee, path.callee_credentials)):
+                if port is None or end is None or not end.user or end.has_ended:
+                    continue
+                if identify(port.token, port.common_name) != end.user:
+                    end.has_ended = True
+                    self._retire(path, "its login has ended")
+                    if path.callee is not None:
+                        path.callee.send(packet(RETIRE, path.id))  # the caller may not obey
 
     def _check_caller(self, path: _Path, credentials: _Credentials) -> None:
         """Close a path whose caller may not call. Keep the details of errors from one that may not read."""
@@ -416,7 +438,7 @@ class Router:
         cause = self._refusal(credentials, path.caller, (calls, WRITE), (keys, READ))
         if cause is not None:
             needs = f"write permission on {calls.decode()}, and read permission on {keys.decode()}"
-            self._close(path, f"a call needs {needs}", for_caller=cause)
+            self._close(path, f"a call needs {_login_if(cause)}{needs}", for_caller=cause)
             return
         may_read = self._refusal(credentials, path.caller, (calls, READ)) is None
         if path.request.may_read and not may_read:
@@ -432,7 +454,7 @@ class Router:
         keys = service_prefix(path.request.service)
         cause = self._refusal(credentials, path.callee, (keys, READ), (keys, WRITE))
         if cause is not None:
-            reason = f"its process needs read and write permission on {keys.decode()}"
+            reason = f"its process needs {_login_if(cause)}read and write permission on {keys.decode()}"
             self._close(path, reason, for_callee=cause)
 
     def _refusal(self, credentials: _Credentials, port: Port, *needs: tuple[bytes, int]) -> Cause | None:
@@ -448,3 +470,8 @@ class Router:
         if all(auth.permits(credentials.user, prefix, end_of(prefix), kind) for prefix, kind in needs):
             return None
         return Cause.DENIED
+
+
+def _login_if(cause: Cause) -> str:
+    """Return the words that precede the permissions in the reason of a refusal."""
+    return "" if cause is Cause.DENIED else "a valid login, with "

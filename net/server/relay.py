@@ -104,9 +104,11 @@ class Relay:
         if self._authenticator.token_is_ahead(credentials):
             return None
         try:
-            return self._authenticator.identify(credentials).name
+            user = self._authenticator.identify(credentials)
         except RpcError:
             return ""
+        # A JWT survives a new password. As for keys, any later change to users or roles outdates it.
+        return user.name if user.revision >= self._authenticator.auth.revision else ""
 
     async def run(self) -> None:
         """Keep the links alive until cancelled."""

@@ -125,12 +125,22 @@ def test_member_checks_a_change_without_any_packet(network: Network) -> None:
     assert not network.members[0].router.paths
 
 
-def test_circuit_outlives_its_token(network: Network) -> None:
+@pytest.mark.parametrize(("user", "outcome"), [("p0", Outcome.UNAUTHENTICATED), ("p1", Outcome.NOT_SENT)])
+def test_only_open_calls_outlive_a_token(network: Network, user: str, outcome: Outcome) -> None:
     running = call(network, waits=True)
-    network.users.tokens.clear()
+    network.users.tokens.remove(user)  # as at a logout, which changes no permission
+    network.run(2)
+    assert call(network).outcome is outcome
+    network.users.tokens.add(user)
+    assert call(network).outcome is Outcome.RETURNED
+    assert (running.outcome, running.is_running) == (None, True)
+
+
+def test_valid_login_keeps_its_circuit(network: Network) -> None:
+    first = call(network)
     network.users.grant("p1", b"other/", READ)
     network.run(2)
-    assert (running.outcome, running.is_running) == (None, True)
+    assert call(network).call.circuit is first.call.circuit
 
 
 def test_enabling_authentication_ends_an_anonymous_circuit(network: Network) -> None:

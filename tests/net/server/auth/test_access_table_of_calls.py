@@ -46,6 +46,7 @@ PERMISSIONS = {
     "debug": ("READ", "remote"),
 }
 TOKEN_SECONDS = 20
+JWT = f"jwt,sign-method=HS256,priv-key=/keys/jwt,ttl={TOKEN_SECONDS}s"
 
 
 @pytest.fixture(scope="module")
@@ -95,15 +96,19 @@ class Cluster:
 
 
 def with_auth(
-    certificates: Certificates, test: Callable[[Cluster], Awaitable[None]], enable: bool = True
+    certificates: Certificates,
+    test: Callable[[Cluster], Awaitable[None]],
+    enable: bool = True,
+    tokens: str = "simple",
 ) -> None:
     flags = ["--name=n1", "--data-dir=/data", f"--advertise-client-urls=http://{HOST}:2379"]
     flags += [f"--auth-token-ttl={TOKEN_SECONDS}", *member_flags(certificates, 2379, 2381)]
-    config = parse(flags, {}).config
+    config = parse([*flags, f"--auth-token={tokens}"], {}).config
+    files = {**certificates.files, "/keys/jwt": b"k" * 32}
 
     async def main(world: World) -> None:
         root = tercet.connect(f"{HOST}:2379", user="root", password="root", world=world)
-        async with simulated_member(world, config, certificates.files), root:
+        async with simulated_member(world, config, files), root:
             cluster = Cluster(world, certificates, root)
             for user, roles in (("root", ["root"]), ("reader", PERMISSIONS)):
                 await cluster.admin("UserAdd", name=user, password=user)
@@ -221,7 +226,7 @@ def test_member_stops_a_caller_that_has_lost_a_permission(certificates: Certific
             else:
                 await cluster.revoke(lost)
             await trio.sleep(1.5)
-            with pytest.raises(tercet.Rejected, match="a call needs write permission on remote/Worker/"):
+            with pytest.raises(tercet.Rejected, match=r"permission on remote/Worker/|authentication failed"):
                 await db.at("w").call(Worker.work, 0)
 
     with_auth(certificates, test, enable=lost != "anonymous")
@@ -356,3 +361,39 @@ def test_both_ends_log_in_again_after_their_tokens_have_expired(certificates: Ce
             assert callee._rpc.metadata not in tokens
 
     with_auth(certificates, test)
+
+
+@pytest.mark.parametrize("tokens", ["simple", JWT], ids=["simple", "jwt"])
+@pytest.mark.parametrize("end", ["caller", "callee"])
+def test_old_password_starts_no_further_call(certificates: Certificates, end: str, tokens: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        await cluster.allow(*PERMISSIONS)
+        worker = Worker("w")
+        async with cluster.connect() as db, background() as start:
+            caller, callee = (db, cluster.root) if end == "caller" else (cluster.root, db)
+            start(serve_forever, callee, worker, "w")
+            running = start(caller.at("w").call, Worker.work, 3)
+            await until(lambda: worker.running)
+            await cluster.admin("UserChangePassword", name="reader", password="new")
+            await trio.sleep(1.5)
+            with pytest.raises(tercet.Rejected, match=r"login|authentication failed|no process serves"):
+                await caller.at("w").call(Worker.work, 0)
+            assert worker.started == 1
+            assert await running.wait() == "w"
+
+    with_auth(certificates, test, tokens=tokens)
+
+
+@pytest.mark.parametrize("tokens", ["simple", JWT], ids=["simple", "jwt"])
+def test_calls_continue_while_both_ends_can_log_in_again(certificates: Certificates, tokens: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        await cluster.allow(*PERMISSIONS)
+        worker = Worker("w")
+        async with cluster.connect() as db, cluster.connect() as callee, callee.serve(worker, "w", ttl=600):
+            for second in range(2 * TOKEN_SECONDS):
+                if second == 5:
+                    await cluster.admin("UserChangePassword", name="reader", password="reader")
+                assert await db.at("w").call(Worker.work, 1) == "w"
+        assert worker.started == 2 * TOKEN_SECONDS
+
+    with_auth(certificates, test, tokens=tokens)
