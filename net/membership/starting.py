@@ -50,7 +50,7 @@ from ..connections.listeners import Listeners, with_auto_certificates
 from ..replica.replica import Replica
 from ..startup.migrate import finish_import, import_etcd
 from ..startup.recovery import BootstrapResult, RecoveredState, recover
-from ..startup.revision_raise import append_raise
+from ..startup.revision_raise import append_raise, check_bumped
 from ..world import World
 from .bootstrap import AlreadyStarted, BootstrapError, plan_first_start, plan_restart
 from .discovery import join_discovery
@@ -236,6 +236,8 @@ class Starter:
         recovered = await recover(world, config, start, resources)
         if self._ignored_force_reason:
             check_used_flag(config, start.identity.member_id, latest_members(recovered))
+        if self._needs_bump(recovered):
+            check_bumped(world, config)
         is_joining = self._record_start(start, recovered.claim)
         claims = {}
         if confirms_address:
@@ -245,10 +247,19 @@ class Starter:
             recovered = await append_raise(world, config, start.identity.cluster_id, recovered)
         return LoadedMember(config, start, recovered, is_joining, self._ignored_force_reason, claims)
 
+    @property
+    def _is_node(self) -> bool:
+        return self._config.is_embedded or bool(self._config.peers)
+
+    def _needs_bump(self, recovered: RecoveredState) -> bool:
+        """Return whether this is a node, and one of several members of a restore that has had no leader."""
+        incarnation = recovered.claim.incarnation
+        is_new_restore = bool(incarnation.origin) and not incarnation.id
+        return self._is_node and is_new_restore and len(list(latest_members(recovered).all())) > 1
+
     def _needs_raise(self, member_id: int, recovered: RecoveredState) -> bool:
         """Return whether this is a node, and the only member of a restore or a recovery that is unused."""
-        is_node = self._config.is_embedded or bool(self._config.peers)
-        if not is_node or not is_raise_due(recovered.claim.incarnation, recovered.state.log):
+        if not self._is_node or not is_raise_due(recovered.claim.incarnation, recovered.state.log):
             return False
         return [member.id for member in latest_members(recovered).all()] == [member_id]
 

@@ -14,7 +14,15 @@ from tercet.core.errors import Rejected
 from tercet.core.etcd.snapshot import Import
 from tercet.core.incarnation import Incarnation
 from tercet.core.incarnation_rule import claim_of
-from tercet.core.revision_raise import TICKS, clock_problem, date_after, raise_entries, scale_for, target_at
+from tercet.core.revision_raise import (
+    NEEDS_BUMP,
+    TICKS,
+    clock_problem,
+    date_after,
+    raise_entries,
+    scale_for,
+    target_at,
+)
 
 from ..config.member_config import MemberConfig
 from ..replica.incarnation_guard import new_incarnation_id
@@ -92,6 +100,16 @@ async def append_raise(
     await recovered.storage.append(None, entries)
     state = msgspec.structs.replace(state, log=state.log.append(entries), persisted_index=entries[-1].index)
     return dataclasses.replace(recovered, state=state, claim=claim_of(state, machine.incarnation))
+
+
+def check_bumped(world: World, config: MemberConfig) -> None:
+    """Raise ``Rejected`` unless the restore of this data directory has skipped revisions."""
+    path = config.paths.imported_database
+    if world.disk.exists(path):
+        with closing(world.disk.open(path, read_only=True)) as file:
+            if Import(file.read_at, file.size()).is_bumped():
+                return
+    raise Rejected(f"{config.data_dir} was restored without --bump-revision, and {NEEDS_BUMP}")
 
 
 def _snapshot_time(world: World, path: str) -> int:

@@ -457,16 +457,30 @@ async def test_raise_needs_a_limit_or_an_active_version_that_allows_it(
     assert (await next_token(site, node) > 1000) == is_raised
 
 
-@simulated
-async def test_restore_of_several_voters_keeps_the_revision(site: Deployment) -> None:
+@on_deployment
+async def test_restore_of_several_nodes_needs_a_bump(site: Deployment) -> None:
     nodes = await site.found("ab")
     site.detach_checkers()
     backup = await site.back_up(nodes[0])
-    cluster = ",".join(f"{node.name}={node.url}" for node in nodes)
+    token = await next_token(site, nodes[0])
+    cluster = "--initial-cluster " + ",".join(f"{node.name}={node.url}" for node in nodes)
+    await site.wipe(*nodes)
+    with pytest.raises(tercet.ProgramExited, match="--bump-revision"):
+        await site.restore(nodes[0], backup, cluster)
+
+    # With another token, the command cannot know that nodes will use the data.
+    await site.restore(nodes[0], backup, f"{cluster} --initial-cluster-token new")
+    for _ in range(2):
+        await site.start(nodes[0])
+        await site.until(lambda: nodes[0].error)
+        assert "--bump-revision 1000000000 --mark-compacted" in str(nodes[0].error)
+
     for node in nodes:
-        await site.restore(node, backup, f"--initial-cluster {cluster}")
+        await site.restore(node, backup, f"{cluster} --bump-revision 1000000000 --mark-compacted")
     await site.start(*nodes)
-    assert await next_token(site, nodes[0]) < 1000
+    assert await next_token(site, nodes[0]) > token
+    await site.world.host(nodes[0].host).run(os.remove, "state/member/snap/db.etcd")
+    await start(site, nodes[0])
 
 
 @pytest.mark.costly
