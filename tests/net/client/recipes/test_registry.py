@@ -11,6 +11,7 @@ import trio
 
 import tercet
 from tercet.core.rpc_errors import (
+    LEASE_EXISTS,
     PERMISSION_DENIED,
 )
 from tercet.net.client.keys.local_copy import DictCopy
@@ -129,6 +130,8 @@ async def test_removal_is_retried_for_one_ttl(env: RecipeEnv, failures: int) -> 
 async def test_other_keys_below_the_name_are_no_instances(env: RecipeEnv) -> None:
     api = env.db.registry("api")
     await env.db.put("api/timeout", "30")
+    for name in ("token", "user:42", "https://a.example/", "v2/10.0.0.1:80"):
+        await env.db.put(f"api/{name}", "cached", ttl=LONG_TTL)
     async with (
         env.db.registry("api/v2").register("b"),
         env.db.registry("api/v2").register("http://b/"),
@@ -138,6 +141,25 @@ async def test_other_keys_below_the_name_are_no_instances(env: RecipeEnv) -> Non
     ):
         expected = {"a": "", "http://a/path": ""}
         assert await api.instances() == await anext(api.changes()) == expected
+
+
+@recipe_test
+async def test_any_client_may_write_an_instance_that_is_named_after_its_address(env: RecipeEnv) -> None:
+    addresses = {"10.0.0.1:80", "[fd00::1]:80", "a.example:80"}
+    for service, expected in (("api", addresses), ("services/api", {*addresses, "host:80"})):
+        await env.db.put(f"{service}/10.0.0.2:80", "")
+        for name in (*addresses, "host:80", "token"):
+            await env.db.put(f"{service}/{name}", "", ttl=LONG_TTL)
+        assert set(await env.db.registry(service).instances()) == expected
+
+
+@recipe_test
+async def test_other_key_with_the_lease_of_an_instance_is_no_instance(env: RecipeEnv) -> None:
+    async with env.db.registry("api").register("a"):
+        entry = await env.db.entry("api/a")
+        assert entry is not None
+        await env.client.put(b"api/token", b"", lease=entry.lease)
+        assert await env.db.registry("api").instances() == {"a": ""}
 
 
 def test_copy_drops_a_key_that_is_no_longer_included() -> None:
@@ -156,3 +178,17 @@ def test_copy_drops_a_key_that_is_no_longer_included() -> None:
 async def test_instance_that_would_belong_to_a_nested_service_is_rejected(env: RecipeEnv) -> None:
     with pytest.raises(ValueError, match="'v2/a'"):
         env.db.registry("api").register("v2/a")
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+@recipe_test
+async def test_registration_draws_another_lease_id_if_its_first_exists(
+    env: RecipeEnv, is_retry: bool
+) -> None:
+    unknown = tercet.OutcomeUnknown("a retry was rejected")
+    unknown.__cause__ = LEASE_EXISTS.fresh()
+    env.client.errors["LeaseGrant"] = [unknown if is_retry else LEASE_EXISTS.fresh()]
+    async with env.db.registry("api").register("a"):
+        assert await env.db.registry("api").instances() == {"a": ""}
+    first, second = env.client.requests["LeaseGrant"]
+    assert first.ID != second.ID
