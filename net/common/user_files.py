@@ -7,17 +7,13 @@ Other encodings and archives are never converted. Their first bytes only serve t
 from __future__ import annotations
 
 import io
-import re
 import zlib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from os import PathLike, fspath
-from os.path import exists
 from typing import BinaryIO, Final, TextIO
-
-from .user_input import mask_secrets
 
 #: The limit of ``read_content`` for a compressed file.
 CONTENT_BYTES_MAX: Final = 1 << 30
@@ -25,10 +21,7 @@ CONTENT_BYTES_MAX: Final = 1 << 30
 START_BYTES: Final = 512
 COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz")
 STANDARD_INPUT_PATH: Final = "/dev/stdin"
-MISPLACED_SECRET: Final = "no such file, and its name looks like a secret: ***"
 
-#: Matches a masked value of ``TERCET_SECRET``, which is a list during a rotation, or its line in a script.
-_MASKED_SECRETS: Final = re.compile(r"""\s*(export )?(\w+=)?["']?\*\*\*[*,\s"']*""")
 _ENCODING: Final = "utf-8-sig"
 _NOT_UTF_8: Final = "is not UTF-8 text: save it in that encoding"
 _IN_UTF_16: Final = f"the file is in UTF-16, as PowerShell's > writes it, and {_NOT_UTF_8}"
@@ -150,9 +143,3 @@ def read_source(path: str | PathLike[str]) -> bytes:
     if problem:
         raise UnusableFile(problem)
     return source
-
-
-def is_misplaced_secret(path: str) -> bool:
-    """Return whether a user has given a secret in place of a file, which every result would then show."""
-    is_secret = _MASKED_SECRETS.fullmatch(mask_secrets(path)) is not None
-    return is_secret and not exists(path)  # a file may be named after its hash

@@ -81,13 +81,6 @@ def mask_password(value: str) -> str:
     return f"{before[: start.end()]}***@{after}" if start else value
 
 
-def mask_secrets(message: str) -> str:
-    """Return a message with ``***`` in place of all that looks like a cluster's secret."""
-    for pattern in _SECRETS:
-        message = pattern.sub(r"\1***", message)
-    return message
-
-
 def check_seconds(name: str, value: object) -> None:
     """Raise ``TypeError`` unless the argument ``name`` is a number, and ``ValueError`` unless it is > 0."""
     if isinstance(value, bool) or not isinstance(value, SupportsFloat):
@@ -101,6 +94,6 @@ def displayable(message: str) -> str:
     if len(message) > _MESSAGE_LENGTH_MAX:  # cut between words, so that no half of a credential remains
         message = message[:_MESSAGE_LENGTH_MAX].rpartition(" ")[0] + " ..."
     message = _QUOTED.sub(lambda value: mask_password(value[0]), message)
-    for pattern in _CREDENTIALS:
+    for pattern in (*_CREDENTIALS, *_SECRETS):
         message = pattern.sub(r"\1***", message)
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in mask_secrets(message))
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
+from ..common.masked_streams import masked_for
 from .log_rotation import RotatingFile, Rotation
 
 _STANDARD = {"default": 2, "stderr": 2, "stdout": 1, "systemd/journal": 2}
@@ -35,7 +37,7 @@ def open_outputs(outputs: Sequence[str], rotation: Rotation | None = None) -> Ca
             writers[output] = _open(output, rotation)
 
     def write(line: str) -> None:
-        data = line.encode(errors="backslashreplace")
+        data = masked_for(sys.stderr, line).encode(errors="backslashreplace")
         for writer in writers.values():
             with contextlib.suppress(OSError):
                 writer(data)

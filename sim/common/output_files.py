@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from tercet.net.common.user_files import MISPLACED_SECRET, STANDARD_INPUT_PATH, is_misplaced_secret
+from tercet.net.common.user_files import STANDARD_INPUT_PATH
 from tercet.net.real.part_file import is_pipe_or_device
 from tercet.net.real.pipes import DASH, messages_apart_from
 
@@ -76,10 +76,7 @@ class InputPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         if value == DASH:
             return _STANDARD_INPUT
-        path = Path(os.fsdecode(super().convert(value, param, ctx)))
-        if is_misplaced_secret(str(path)):
-            self.fail(MISPLACED_SECRET, param, ctx)
-        return path
+        return Path(os.fsdecode(super().convert(value, param, ctx)))
 
 
 class OutputFile(click.Path):

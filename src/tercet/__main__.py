@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
-from io import StringIO
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from tercet.net.common.masked_streams import mask_streams
 from tercet.net.common.portable import use_utf8_output
 
 if TYPE_CHECKING:
@@ -73,6 +73,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
     """Run the command that the first argument names, or a member if there is none, and exit."""
     use_utf8_output()
     args = list(sys.argv[1:] if arguments is None else arguments)
+    mask_streams(args, os.environ)
     command = args[0] if args else ""
     # A student's server may iterate over a set of strings, so use the grader's hash seed. Python fixes it at
     # startup. A caller that passes ``arguments`` is another program, which must not be restarted.
@@ -122,7 +123,7 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     from tercet.core.errors import TercetError
     from tercet.net.common.exception_groups import only_leaf
     from tercet.net.common.optional_libraries import LibraryTooOld
-    from tercet.net.common.user_input import displayable, mask_secrets
+    from tercet.net.common.user_input import displayable
 
     try:
         with _importing():
@@ -141,11 +142,9 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     except click.ClickException as error:
         # An unexpected argument may be anything. A parameter's value may only resemble a password, as the
         # schedule "kill@1:leader,kill@2" does.
-        is_unexpected = error.message.startswith("Got unexpected extra argument")
-        masked = displayable(error.message) if is_unexpected else mask_secrets(error.message)
-        text = StringIO()
-        error.show(text)
-        sys.stderr.write(text.getvalue().replace(error.message, masked))
+        if error.message.startswith("Got unexpected extra argument"):
+            error.message = displayable(error.message)
+        error.show()
         status = error.exit_code
     except (OSError, TercetError, BaseExceptionGroup) as error:  # a bad file or an unreachable cluster
         cause = only_leaf(error)

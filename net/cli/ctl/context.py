@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ...common.secret_variables import has_secret
-from ...common.user_input import displayable, mask_password, mask_secrets, split_addresses
+from ...common.user_input import displayable, mask_password, split_addresses
 from ...config.goflags.go_format import quoted
 from ...config.goflags.parser import Flag, Parsed, Value, flag_value
 from .command_lookup import all_flags
@@ -67,13 +67,6 @@ class Context:
 
     def text(self, name: str) -> str:
         return cast("str", self._values[name])
-
-    def input_path(self, name: str) -> str:
-        """Return a flag that names an existing file or directory. Raises ``Failure`` for a secret."""
-        from ...common.user_files import MISPLACED_SECRET, is_misplaced_secret  # lazy: rarely needed
-
-        self.require(not is_misplaced_secret(self.text(name)), MISPLACED_SECRET)
-        return self.text(name)
 
     def flag(self, name: str) -> bool:
         return cast("bool", self._values[name])
@@ -193,7 +186,7 @@ class Context:
             elif value and flag.name == "user":
                 value, _, _password = str(value).partition(":")
             elif flag.name == "endpoints":
-                value = mask_secrets(mask_password(value_text(value)))
+                value = mask_password(value_text(value))
             write_error(f"{variable}={value_text(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
@@ -322,10 +315,6 @@ class Context:
 def read_endpoints(*texts: str) -> tuple[str, ...]:
     """Return the endpoints of comma-separated lists, without users and passwords. Raises ``ValueError``."""
     endpoints = split_addresses(*texts)
-    if "***" in map(mask_secrets, endpoints):  # every result and error would show it
-        raise ValueError(
-            "an endpoint looks like a secret: pass HOST:PORT, and put the secret in TERCET_SECRET"
-        )
     return tuple(map(_without_user_info, endpoints))
 
 

@@ -35,6 +35,9 @@ def etcdutl() -> None:
 def _prepare() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     gc.disable()  # imports create no garbage, and collections add 10% to their time
+    from ...common.masked_streams import mask_streams
+
+    mask_streams(sys.argv[1:], os.environ)
 
 
 def _run_and_exit(run: Callable[[], int]) -> None:

@@ -1,4 +1,4 @@
-"""Unbuffered, byte-exact output to stdout and stderr."""
+"""Unbuffered output to stdout and stderr. It is byte-exact, but text is subject to ``masked_streams``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
+
+from ...common.masked_streams import masked_for
 
 #: The limits of ``errors_in_background``: the queued messages, and the wait for them at the end.
 QUEUED_MESSAGES_MAX: Final = 1000
@@ -24,12 +26,12 @@ def write_bytes(data: bytes) -> None:
 
 def write(text: str) -> None:
     """Write text to stdout, restoring surrogate-escaped bytes."""
-    write_bytes(text.encode("utf-8", "surrogateescape"))
+    write_bytes(masked_for(sys.stdout, text).encode("utf-8", "surrogateescape"))
 
 
 def write_error(text: str) -> None:
     """Write text to standard error, unless that was closed at startup."""
-    data = text.encode("utf-8", "surrogateescape")
+    data = masked_for(sys.stderr, text).encode("utf-8", "surrogateescape")
     if _queue_error is not None:
         _queue_error(data)
     elif sys.stderr is not None:

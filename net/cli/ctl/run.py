@@ -11,6 +11,7 @@ from tercet.core import __version__
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.net.common import portable
+from tercet.net.common.masked_streams import unmask_stdout
 from tercet.net.common.safeguards import disabled_safeguards
 from tercet.net.real.part_file import PartFileError
 
@@ -43,6 +44,8 @@ def run_program(program: Program, argv: Sequence[str], environment: Mapping[str,
             write(help_text(program, path))
             return 0
         _check_usage(command, parsed)
+        if program.prints_data(path):
+            unmask_stdout()
         with portable.block_signals(HELD_SIGNALS if command.holds_signals else ()):
             return _run(Context(program, path, parsed, environment))
     except FlagError as error:

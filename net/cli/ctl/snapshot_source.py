@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from tercet.core.data_paths import PLACEHOLDER, DataPaths
-from tercet.net.common.user_files import MISPLACED_SECRET, START_BYTES, is_misplaced_secret, unreadable_form
+from tercet.net.common.user_files import START_BYTES, unreadable_form
 from tercet.net.real.pipes import as_regular_file
 
 from .errors import ERROR, Failure
@@ -32,12 +32,10 @@ def as_snapshot(path: str, *, allow_damaged: bool = False, directory: str | None
 
     Raises:
         Failure: The database is in use or corrupt, or ``path`` is ``member/snap/db`` of a Tercet member, or
-            is empty or compressed, or is a secret.
+            is empty or compressed.
         PartFileError: A pipe cannot be copied.
         UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
-    if is_misplaced_secret(path):
-        raise Failure(ERROR, MISPLACED_SECRET)
     with as_regular_file(path, directory) as file:
         _reject_unreadable_form(file, name=path)
         with _exported_if_backend(file, allow_damaged, directory) as snapshot:

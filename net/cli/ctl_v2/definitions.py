@@ -220,4 +220,5 @@ ETCDCTL_V2: Final = Program(
     version="3.4.23",
     flags=GLOBAL_FLAGS,
     prefix="ETCDCTL",
+    data_commands=("get", "ls", "mk", "rm", "rmdir", "set", "update", "watch", "exec-watch"),
 )

@@ -6,6 +6,7 @@ import gc
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
+from tercet.net.common.masked_streams import unmask_stdout
 from tercet.net.common.portable import UnsupportedPlatform
 
 from ...config.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
@@ -62,6 +63,8 @@ def _run_command(
     if command_flags.help:
         write(help_text(program, path))
         return 0
+    if program.prints_data(path):
+        unmask_stdout()
     return _call_command(command, Context(command, global_flags, command_flags, environment))
 
 

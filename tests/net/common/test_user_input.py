@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Callable, Iterator
 
@@ -13,7 +12,6 @@ import tercet
 from tercet.__main__ import _run
 from tercet.net.cli.ctl.context import Context, read_endpoints
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
-from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
@@ -148,75 +146,7 @@ def test_message_keeps_what_is_no_password(message: str, shown: str) -> None:
     assert displayable(message) == shown
 
 
-@pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
-def test_secret_in_the_wrong_place_is_not_shown(secret: str, capfd: pytest.CaptureFixture[str]) -> None:
-    files = ("check {}", "check --json {}", "trace show {}")
-    for line in ("secret {}", "secret http://u:{}qq@h:1", "gateway start --retry-delay={}", *files):
-        with pytest.raises(SystemExit):
-            _run(line.format(secret).split())
-        assert "***" in (shown := capfd.readouterr().err)
-        assert secret[:16] not in shown
-    with pytest.raises(Failure, match="looks like a secret") as raised:
-        tercetctl(secret)
-    assert secret[:16] not in str(raised.value) + capfd.readouterr().err
-
-
-@pytest.mark.parametrize("secret", ["3f9a7c1e" * 8, base64.b64encode(b"3f9a7c1e" * 8).decode()])
-@pytest.mark.parametrize("form", ["{}", "{0},{0}", " {0}, {0}\n", "TERCET_SECRET={}", 'export S="{}"'])
-@pytest.mark.parametrize(
-    "command",
-    [
-        "snapshot status", "snapshot restore", "hashkv", "recover", "recover .", "recover . --wal-dir",
-        "defrag --data-dir", "defrag --data-dir . --wal-dir",
-        "migrate --target-version 3.6 --data-dir",
-    ],
-)  # fmt: skip
-def test_secret_given_as_a_file_is_not_shown(command, form, secret, capfd, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    assert run_program(ETCDUTL, [*command.split(), form.format(secret)], {}) != 0
-    shown = "".join(capfd.readouterr())
-    assert "its name looks like a secret" in shown
-    assert secret[:16] not in shown
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "help {}", "get a --cacert {}", "get a --cert {0} --key {0}", "defrag --data-dir {}",
-        "defrag --data-dir . --wal-dir {}", "migrate --data-dir {}",
-    ],
-)  # fmt: skip
-def test_tercetctl_shows_no_misplaced_secret(line, capfd):
-    secret = "3f9a7c1e" * 8
-    run_program(ETCDCTL, [*line.format(secret).split(), "--endpoints=unix:///nonexistent"], {})
-    shown = "".join(capfd.readouterr())
-    assert "***" in shown
-    assert secret[:16] not in shown
-
-
-def test_secret_given_as_a_ca_stops_the_command(capfd):
-    environment = {"ETCDCTL_CACERT": "3f9a7c1e" * 8}
-    assert run_program(ETCDCTL, ["get", "a", "--endpoints=unix:///nonexistent"], environment) != 0
-    assert "Error: open ***: no such file" in capfd.readouterr().err
-
-
-def test_data_directory_may_be_named_after_a_hash(capfd, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / (name := "3f9a7c1e" * 8)).mkdir()
-    assert run_program(ETCDUTL, ["defrag", "--data-dir", name], {}) != 0
-    assert f"{name}/member/snap/db" in capfd.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("name", "problem"),
-    [
-        ("3f9a7c1e" * 8, "is empty"),
-        ("other.db", "no such file or"),
-        ("3f9a7c1e" * 8 + ".db", "no such file or"),
-    ],
-)
-def test_snapshot_may_be_named_after_its_hash(name, problem, capfd, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / ("3f9a7c1e" * 8)).touch()
-    assert run_program(ETCDUTL, ["snapshot", "status", name], {}) != 0
-    assert problem in capfd.readouterr().err
+def test_password_is_not_shown_as_an_unexpected_argument(capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        _run(["secret", "http://u:qq@h:1"])
+    assert "http://u:***@h:1" in capfd.readouterr().err

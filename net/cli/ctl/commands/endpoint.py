@@ -148,7 +148,7 @@ def defrag(context: Context) -> None:
     if context.text("data-dir"):
         from ..data_dir import defragment
 
-        defragment(context.input_path("data-dir"), context.input_path("wal-dir"))
+        defragment(context.text("data-dir"), context.text("wal-dir"))
         return
     settings = context.settings()
     successes = [_try_defragment(settings, endpoint) for endpoint in _endpoints(context, settings)]

@@ -30,9 +30,9 @@ class _Entry:
 
 def defrag(context: Context) -> None:
     """Run ``defrag`` on the data directory of a stopped member."""
-    data_dir = context.input_path("data-dir")
+    data_dir = context.text("data-dir")
     try:
-        defragment(data_dir, context.input_path("wal-dir"), context.seconds("timeout"))
+        defragment(data_dir, context.text("wal-dir"), context.seconds("timeout"))
     except Failure as failure:
         raise Failure(ERROR, f"Failed to defragment etcd data[{data_dir}] ({failure.text})") from None
 
@@ -49,7 +49,7 @@ def migrate(context: Context) -> None:
         (major, minor) >= (3, 5), f'target version "{major}.{minor}" not supported. Minimal "3.5"'
     )
     set_storage_version(
-        context.input_path("data-dir"), (major, minor), context.flag("force"), context.seconds("timeout")
+        context.text("data-dir"), (major, minor), context.flag("force"), context.seconds("timeout")
     )
 
 

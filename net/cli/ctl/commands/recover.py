@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from tercet.net.common.user_files import MISPLACED_SECRET, is_misplaced_secret
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer
 from tercet.net.membership.recovery_hints import describe
@@ -25,8 +24,7 @@ from ..tls import check_tls, read_secret
 def recover(context: Context) -> None:
     """Run ``recover`` on the data directories of stopped members."""
     context.require(bool(context.arguments), "recover requires the data directory of a stopped member")
-    context.require(not any(map(is_misplaced_secret, context.arguments)), MISPLACED_SECRET)
-    wal_dir = context.input_path("wal-dir")
+    wal_dir = context.text("wal-dir")
     context.require(not wal_dir or len(context.arguments) == 1, "--wal-dir requires a single data directory")
     directories = {os.path.realpath(path): path for path in context.arguments}  # each one only once
     configs = [MemberConfig(data_dir=path, wal_dir=wal_dir) for path in directories.values()]

@@ -22,7 +22,7 @@ def migrate(context: Context) -> None:
 
     if not context.text("transformer"):
         write("using default transformer\n")
-    directory = DataPaths(context.input_path("data-dir")).snap
+    directory = DataPaths(context.text("data-dir")).snap
     try:
         os.listdir(directory)
     except OSError as problem:

@@ -61,6 +61,12 @@ class Program(NamedTuple):
     #: Titles and command names for the top-level help. With groups, help follows etcdctl's layout (it has
     #: descriptions, and no global flags), otherwise etcdutl's.
     groups: tuple[tuple[str, str], ...] = ()
+    #: The commands whose standard output is stored data, so that a hash in it is not masked as a secret.
+    data_commands: tuple[str, ...] = ()
+
+    def prints_data(self, path: tuple[Command, ...]) -> bool:
+        """Return whether the command at the end of ``path``, which starts at the root, prints stored data."""
+        return " ".join(command.name for command in path[1:]) in self.data_commands
 
     @property
     def has_etcdctl_layout(self) -> bool:

@@ -539,4 +539,8 @@ ETCDCTL: Final = Program(
         ("Authentication commands", "auth role user"),
         ("Utility commands", "check completion help make-mirror options version"),
     ),
+    data_commands=(
+        "get", "put", "del", "txn", "watch", "lock", "elect", "call", "revert", "served", "machine show",
+        "machine jobs", "machine workers", "machine groups", "machine timers", "machine events",
+    ),
 )  # fmt: skip

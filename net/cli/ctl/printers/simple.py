@@ -178,9 +178,9 @@ class SimplePrinter:
             for row in ROWS[kind](response):
                 write("state machine {} (version: {}, rows: {}, size: {})\n".format(*row))
         elif kind in ROWS:
-            write_bytes("".join(", ".join(row) + "\n" for row in ROWS[kind](response)).encode())
+            write("".join(", ".join(row) + "\n" for row in ROWS[kind](response)))
         elif kind in _FORMATTERS:
-            write_bytes(_FORMATTERS[kind](response, *more).encode("utf-8", "surrogateescape"))
+            write(_FORMATTERS[kind](response, *more))
         else:
             raise unsupported("simple")
 
