@@ -72,6 +72,7 @@ async def test_cluster_id_stays_only_without_a_token_and_with_saved_addresses(
 ):
     save_backup(bench.disk, has_cluster_id=has_cluster_id)
     options = RestoreOptions(
+        bump_revision=1, mark_compacted=True,
         name="a", data_dir="/data", initial_cluster={"a": (URLS["a"],), "b": (other_url,)},
         initial_cluster_token=token, initial_advertise_peer_urls=(URLS["a"],),
     )  # fmt: skip
