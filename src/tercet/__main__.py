@@ -142,9 +142,10 @@ def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
     except click.ClickException as error:
         # An unexpected argument may be anything. A parameter's value may only resemble a password, as the
         # schedule "kill@1:leader,kill@2" does.
-        if error.message.startswith("Got unexpected extra argument"):
-            error.message = displayable(error.message)
-        error.show()
+        if isinstance(error, click.UsageError) and error.message.startswith("Got unexpected extra argument"):
+            click.UsageError(displayable(error.message), error.ctx).show()
+        else:
+            error.show()
         status = error.exit_code
     except (OSError, TercetError, BaseExceptionGroup) as error:  # a bad file or an unreachable cluster
         cause = only_leaf(error)
