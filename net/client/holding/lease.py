@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
-from tercet.core.rpc_errors import LEASE_NOT_FOUND, NO_SPACE, RpcRejected
+from tercet.core.rpc_errors import LEASE_EXISTS, LEASE_NOT_FOUND, NO_SPACE, RpcRejected
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.connections.backoff import Backoff
 
@@ -155,14 +155,17 @@ def cancel_on_loss(lease: Lease, cancel: Callable[[], object]) -> None:
 
 
 @asynccontextmanager
-async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
+async def open_lease(
+    client: RpcClient, ttl: int, new_id: Callable[[], int] = lambda: 0
+) -> AsyncIterator[Lease]:
     """Grant a lease and keep it alive while the body runs; see ``Client.lease``.
 
     A loss cancels the body and raises ``LeaseLost``. Any other exit revokes the lease.
+    ``new_id`` returns a random ID to request, or 0 to let the member choose.
     """
     check_ttl(ttl)
     await client.wait_for_application()
-    granted, alive_until, latency = await _grant_with_deadline(client, ttl)
+    granted, alive_until, latency = await _grant_with_deadline(client, ttl, new_id)
 
     def on_lost() -> None:
         cause = f"it was revoked, or not renewed within its {granted.ttl} s"
@@ -267,11 +270,18 @@ def check_ttl(ttl: int) -> None:
         raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
 
 
-async def _grant_with_deadline(client: RpcClient, ttl: int) -> _TimedGrant:
+async def _grant_with_deadline(client: RpcClient, ttl: int, new_id: Callable[[], int]) -> _TimedGrant:
     """Grant a lease, and determine until when the client can rely on it."""
     clock = client.world.clock
     requested_at = clock.monotonic()
-    granted = await _grant(client, ttl)
+    while True:
+        try:
+            granted = await _grant(client, ttl, new_id())
+            break
+        except (RpcRejected, OutcomeUnknown) as error:
+            # The response to the first attempt may have been lost. That lease simply expires.
+            if LEASE_EXISTS not in (error, error.__cause__):
+                raise
     alive_until = trusted_until(requested_at, granted.ttl)
     if alive_until <= clock.monotonic():
         # The grant took so long that the lease may have expired. But it may have waited for a slow lookup
@@ -283,7 +293,7 @@ async def _grant_with_deadline(client: RpcClient, ttl: int) -> _TimedGrant:
     return _TimedGrant(granted, alive_until, latency=clock.monotonic() - requested_at)
 
 
-async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
+async def _grant(client: RpcClient, ttl: int, lease_id: int) -> LeaseGrant:
     """Grant a lease, and leave none behind if the caller is cancelled.
 
     A cancelled request may still create the lease. This then waits for the response, which has the lease's
@@ -291,7 +301,7 @@ async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
     """
     with LateResponse(GRANT_PATH) as late:
         try:
-            return await client.lease_grant(ttl, idempotent=True)
+            return await client.lease_grant(ttl, lease_id=lease_id, idempotent=True)
         except trio.Cancelled:
             clock = client.world.clock
             with trio.CancelScope(shield=True), clock.timeout(REVOKE_SECONDS), suppress(TercetError):

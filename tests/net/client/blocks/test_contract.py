@@ -278,6 +278,6 @@ def test_planted_cleanup_that_anyio_cancels_is_found(
 
 
 def test_planted_abandoned_grant_is_found(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease, "_grant", lambda client, ttl: client.lease_grant(ttl))
+    monkeypatch.setattr(lease, "_grant", lambda client, ttl, lease_id: client.lease_grant(ttl))
     with pytest.raises(AssertionError, match="leases remain after the block"):
         check_points(Run, setting, BLOCKS["lease"], RUNTIMES["trio"], slice(None))
