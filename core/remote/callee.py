@@ -80,6 +80,7 @@ class Callee(Circuit):
 
     Attributes:
         may_read: The caller may see the text and the frames of an unexpected error.
+        is_retired: The login of one end has ended, so it takes no further call.
     """
 
     KIND = TO_CALLER
@@ -90,6 +91,7 @@ class Callee(Circuit):
     ) -> None:
         super().__init__(shared, link, circuit_id, service)
         self.may_read = may_read
+        self.is_retired = False
         self._opened_at = now
         self._valid_until = -inf
         self._pings: deque[tuple[int, float]] = deque()  # the serial and the time of each unanswered one
@@ -180,6 +182,9 @@ class Callee(Circuit):
             raise ProtocolError(f"call {start.call} is a repeat, has no types, or precedes the first pong")
         self._last_number = start.call
         arguments = self._joined(start.value) if self._parts else start.value
+        if self.is_retired:
+            self._send_now(End(start.call, Outcome.ABSENT, b""))
+            return
         shared = self._shared
         is_flooding = shared.open_tasks >= TASKS_MAX - RESERVED_TASKS and len(self._tasks) >= _FEW_TASKS
         if is_flooding or shared.open_tasks >= TASKS_MAX or self._waiting_bytes > _WAITING_BYTES_MAX:

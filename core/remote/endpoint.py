@@ -184,7 +184,9 @@ class Endpoint:
         """Handle bytes from a link. After a ``ProtocolError``, close its connection."""
         for received in link.split(data):
             _, kind, circuit_id = HEADER.unpack_from(received)
-            if kind in (TO_CALLER, RESET, RETIRE, ACCEPT):
+            if kind == RETIRE and circuit_id in self._callees:
+                self._callees[circuit_id].is_retired = True
+            elif kind in (TO_CALLER, RESET, RETIRE, ACCEPT):
                 caller = self._callers.get(circuit_id)
                 if caller is not None and caller.link is link:
                     self._to_caller(caller, kind, received, now)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -49,7 +50,7 @@ class CallSender:
 
         Raises:
             Unavailable: It could not be started within the client's timeout.
-            Rejected: The user lacks a permission.
+            Rejected: The user lacks a permission, or cannot log in.
         """
         driver = self.driver
         loop = self.loop
@@ -85,6 +86,8 @@ class CallSender:
                         return call
                 backoff = backoff or Backoff(driver.client.world, _FIRST_RETRY_SECONDS)
                 self._check_retry(f"{method} at {key!r}", directory, call, deadline)
+                if call is not None and call.outcome is Outcome.UNAUTHENTICATED:
+                    await loop.on_client(partial(self._log_in, deadline))
                 await self._pause(directory, key, route, deadline, backoff)
                 now = driver.now()
         finally:
@@ -111,6 +114,13 @@ class CallSender:
             if driver.attachment.problem:
                 reason = f"no member relays the calls of this process: {driver.attachment.problem}"
             raise Unavailable(f"{name} was not run within {driver.client.request_timeout:g} s: {reason}")
+
+    async def _log_in(self, deadline: float) -> None:
+        """Wait for a new token. Raises ``RpcRejected`` if the password is no longer valid."""
+        client = self.driver.client
+        seconds = max(deadline - self.driver.now(), 0.0)
+        with client.world.clock.timeout(seconds), suppress(Unavailable, OutcomeUnknown):
+            await client.renew_token()
 
     async def _pause(
         self, directory: Directory, key: str, route: Route | None, deadline: float, backoff: Backoff

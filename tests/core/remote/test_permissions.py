@@ -207,3 +207,15 @@ def test_reused_id_gets_no_circuit_that_is_checked_as_another_class(network: Net
     caller.write(link, packet(HANG_UP, 7, Close()).join(opens))
     network.settle()
     assert [packet.kind for packet in packets_in(b"".join(received))] == []  # no ping
+
+
+def test_callee_refuses_a_caller_that_ignores_the_end_of_its_login(
+    network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running = call(network, waits=True)
+    monkeypatch.setattr(type(running.call.circuit), "retire", lambda _: None)
+    network.users.tokens.remove("p0")
+    network.users.grant("p1", b"other/", READ)
+    attempt = call(network)
+    assert (attempt.outcome, attempt.task) == (Outcome.ABSENT, None)
+    assert running.is_running
