@@ -8,8 +8,8 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-#: The latest release, 0.2. This build shares a cluster only with it.
-BASELINE = "9a254876"
+#: The latest release, 0.3. This build shares a cluster only with it.
+BASELINE = "a665b420"
 #: For each kind of stored file and each version of its format, the oldest commit whose files must open.
 OLDEST_COMMITS = {
     ("data", 6): "7e2ca699",
@@ -22,7 +22,7 @@ OLDEST_COMMITS = {
 }
 
 
-def install_build(commit: str, directory: Path, requirement: str = ".") -> Path:
+def install_build(commit: str, directory: Path, requirement: str = ".", *others: str) -> Path:
     """Install a commit with its own pinned dependencies below ``directory``, and return its interpreter."""
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
     assert archive.returncode == 0, f"this needs a full clone that has {commit}: {archive.stderr.decode()}"
@@ -33,6 +33,8 @@ def install_build(commit: str, directory: Path, requirement: str = ".") -> Path:
     python = directory / "venv/bin/python"
     pip = [sys.executable, "-m", "pip", "--python", str(python), "--quiet", "--disable-pip-version-check"]
     subprocess.run(
-        [*pip, "install", "--no-compile", "-c", "constraints.txt", requirement], cwd=source, check=True
+        [*pip, "install", "--no-compile", "-c", "constraints.txt", requirement, *others],
+        cwd=source,
+        check=True,
     )
     return python

@@ -1,10 +1,9 @@
 """Save sample data with the build of a commit: ``python -m tests.support.e2e.stored_data COMMIT``.
 
 This adds a backup to ``tests/e2e/upgrades/stored_data``. If the commit has the current data format, it
-also adds a data directory, an export, a history, and the samples of ``stored_controls``, ``stored_gaps``,
-``stored_nodes``, ``stored_presence`` and ``stored_raise``. Each name has the format version and the commit,
-and no file is ever replaced. A second argument is the interpreter in which that commit is already installed,
-with the extra ``testing``.
+also adds a data directory, an export, a history, and the samples of the other modules ``stored_*`` that it
+imports. Each name has the format version and the commit, and no file is ever replaced. A second argument is
+the interpreter in which that commit is already installed, with the extra ``testing`` and Pydantic.
 """
 
 from __future__ import annotations
@@ -19,7 +18,16 @@ import cbor2
 import tercet
 from tercet.core.data_format import DATA_FORMAT
 
-from . import shop, stored_controls, stored_gaps, stored_names, stored_nodes, stored_presence, stored_raise
+from . import (
+    shop,
+    stored_controls,
+    stored_gaps,
+    stored_names,
+    stored_nodes,
+    stored_presence,
+    stored_raise,
+    stored_values,
+)
 from .builds import install_build
 from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
 from .samples import Samples, data_format_of, use_peers
@@ -110,6 +118,7 @@ def save(commit: str, python: Path, directory: Path) -> None:
         stored_nodes.save(samples, directory / "nodes")
         stored_presence.save(samples, directory / "presence")
         stored_raise.save(samples, directory / "raised")
+        stored_values.save(samples, directory / "values")
         _save_history(samples)
     samples.store()
 
@@ -117,5 +126,5 @@ def save(commit: str, python: Path, directory: Path) -> None:
 if __name__ == "__main__":
     with TemporaryDirectory() as temporary:
         commit, *given = sys.argv[1:]
-        python = Path(given[0]) if given else install_build(commit, Path(temporary), ".[testing]")
+        python = Path(given[0]) if given else install_build(commit, Path(temporary), ".[testing]", "pydantic")
         save(commit, python, Path(temporary, "members"))
