@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from types import ModuleType
 
@@ -18,16 +18,18 @@ import trio
 
 import tercet
 from tercet.core import __version__
+from tercet.core.apply_version import BASELINE as BASELINE_VERSION
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.revision_raise import ROUNDED_MIN
 
-from tests.support.e2e import running_calls, running_jobs, shop
+from tests.support.e2e import running_calls, running_jobs, running_remote, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
 from tests.support.e2e.builds import BASELINE, install_build
-from tests.support.e2e.echo import check_call, check_cannot_relay
+from tests.support.e2e.echo import check_call
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.e2e.running_calls import Amount, Currency, Ledger, Posted
 from tests.support.e2e.running_jobs import Deliveries
+from tests.support.e2e.running_remote import Roster
 from tests.support.e2e.samples import use_peers
 from tests.support.e2e.shop import Shop
 from tests.support.e2e.stored_data import MACHINE_FLAGS
@@ -145,13 +147,10 @@ class MixedCluster(Cluster):
         wait_until(f"{member.name} is the leader", is_leader)
 
     def check_calls(self) -> None:
-        """Call between the upgraded members, from clients that also have the endpoints of the others."""
-        old = [member.endpoint for member in self.members if member.program[0] != str(CURRENT)]
-        new = [member.endpoint for member in self.members if member.endpoint not in old]
-        if new:
-            trio.run(check_call, [*old, new[0]], [*old, new[-1]])
-        else:
-            trio.run(check_cannot_relay, old[0])
+        """Call from a client of each member to a client of the next one."""
+        endpoints = [member.endpoint for member in self.members]
+        for caller, callee in pairwise([*endpoints, endpoints[0]]):
+            trio.run(check_call, [caller], [callee])
 
     def check_members(self) -> None:
         """Make each member forward calls to the leader, query its peers, and show all acknowledged sales."""
@@ -260,6 +259,7 @@ def test_standalone_members_keep_the_calls_jobs_timers_and_keys_of_both_builds(
         *MACHINE_FLAGS,
         *("--machine", f"{running_jobs.__file__}:Deliveries"),
         *("--machine", f"{running_calls.__file__}:Ledger"),
+        *("--machine", f"{running_remote.__file__}:Roster"),
     )
     cluster = MixedCluster(tmp_path, baseline, ("-m", "tercet", *flags))
     members = cluster.members
@@ -269,8 +269,15 @@ def test_standalone_members_keep_the_calls_jobs_timers_and_keys_of_both_builds(
         with connect(*members) as db:
             wait_for_both_builds(f"jobs under {leader.name}", lambda: db.call(Deliveries.finished_by_node))
             wait_for_both_builds(f"calls under {leader.name}", lambda: db.call(Ledger.posted_by_node))
+            wait_for_both_builds(f"remote calls under {leader.name}", lambda: db.call(Roster.rounds_by_node))
+            wait_for_both_builds(f"presence under {leader.name}", lambda: db.call(Roster.arrivals_by_node))
 
-    with cluster, running(running_jobs, baseline, cluster), running(running_calls, baseline, cluster):
+    with (
+        cluster,
+        running(running_jobs, baseline, cluster),
+        running(running_calls, baseline, cluster),
+        running(running_remote, baseline, cluster),
+    ):
         with connect(*members) as db:
             db.call(Deliveries.start, ["old", "new"])
             db.call(Ledger.schedule)
@@ -290,6 +297,35 @@ def test_standalone_members_keep_the_calls_jobs_timers_and_keys_of_both_builds(
             assert fired == [(index, -index) for index in range(len(fired))]
             wait_until("the table is empty", lambda: not db.call(Deliveries.unfinished))
             wait_for_both_builds("calls at the new apply version", lambda: db.call(Ledger.posted_by_node))
+            assert {"old", "new"} <= set(db.call(Roster.online_keys))
+
+
+def test_founders_of_both_builds_activate_the_baselines_version_while_the_third_is_down(
+    baseline: Path, tmp_path: Path
+) -> None:
+    """With etcd's flags, each founder writes the first entries of the log by itself."""
+    cluster = Cluster(tmp_path, 3)
+    new, old, late = cluster.members
+    old.program = late.program = [str(baseline), "-P", "-m", "tercet"]
+
+    def is_active() -> bool:
+        with connect(old) as db, suppress(tercet.TercetError):
+            db.put("key", "value")
+            db.transfer_leadership(int(new.status()["header"]["member_id"]))
+            return new.apply_versions()[0] == old.apply_versions()[0] == BASELINE_VERSION
+        return False
+
+    try:
+        new.start()
+        old.start()
+        wait_until("both founders have the baseline's version", is_active)
+        late.start()
+        cluster.wait_healthy()
+        with connect(late) as db:
+            assert db.get("key") == "value"
+        assert late.apply_versions()[0] >= BASELINE_VERSION
+    finally:
+        cluster.kill_all()
 
 
 QUEUE_WITHOUT_JOBS = """
@@ -322,14 +358,6 @@ async def finish_job_through(old: Member, new: Member, key: int) -> None:
         with pytest.raises(tercet.Conflict):
             await forwarder.call(Queue.finish, key, "again", held=attempts[0])
         assert (await db.call(Queue.read))[key] == "tea"
-
-
-def test_worker_with_a_process_id_joins_an_old_leader(baseline: Path, tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, baseline, ("-m", "tercet", "--machine", f"{jobs.__file__}:Queue")) as cluster:
-        old = cluster.members[0]
-        with connect(old) as db:
-            db.call(Queue.add, [1], "tea")
-        trio.run(finish_job_through, old, old, 1)
 
 
 def test_jobs_run_next_to_an_old_member_and_outlast_a_rollback(baseline: Path, tmp_path: Path) -> None:
