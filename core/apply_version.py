@@ -2,9 +2,12 @@
 
 Members that apply one entry differently diverge without an error. Every change to the effect or the result of
 an entry therefore gets a new apply version, and a build keeps the behavior of each version that it supports.
-A cluster starts at ``INITIAL``. Once every member supports a newer one, the leader
-(``net.background.apply_version``) appends an ``APPLY_VERSION`` entry, and all later entries are applied under
-that version. The version never decreases. It is independent of the etcd version in ``core.versions``.
+Once every member supports a newer one, the leader (``net.background.apply_version``) appends an
+``APPLY_VERSION`` entry, and all later entries are applied under that version. The version never decreases.
+It is independent of the etcd version in ``core.versions``.
+
+A new cluster gets ``BASELINE`` from its first leader, through such an entry. ``INITIAL`` cannot rise instead:
+stored logs begin under it, and founders of two builds each write their first entries without the other.
 
 CONTRIBUTING.md has the procedure for adding a version.
 """
@@ -24,6 +27,8 @@ from .rpc_errors import RpcRejected, Status, undecodable
 
 #: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 4
+#: The newest version of the latest release. Every build that may share a cluster with this one supports it.
+BASELINE: Final = 13
 #: With auth, the permissions of a job table protect the leases of its workers (``lease.workers``).
 GUARDED_WORKERS: Final = 11
 #: A restored or recovered node raises its revision (``core.revision_raise``).
@@ -33,8 +38,6 @@ REMOVAL_REASONS: Final = 11
 #: The numbers of events skip those that a restore, an import or a deletion has undone (``EVENT_FLOORS``).
 #: A snapshot also records its time, which a restore compares with its clock.
 RAISED_EVENTS: Final = 12
-#: A class may have presence tables. Members also relay calls between processes.
-PRESENCE_TABLES: Final = 13
 #: A logout revokes one simple token.
 LOGOUTS: Final = 13
 #: The versions that this build can apply. Only those on which code branches have a name.

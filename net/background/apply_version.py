@@ -3,7 +3,8 @@
 Each member announces the versions of its running build in its report. The leader polls all
 members, learners included, while it could apply a newer version than the active one. Announcements are not
 stored, because a member that is down may come back with an older build: an unreachable member blocks the
-activation until it responds or is removed.
+activation until it responds or is removed. It does not block ``BASELINE``, which every build supports, so a
+new cluster reaches that version while a founder is down.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from tercet.core import apply_version
-from tercet.core.apply_version import describe, encode_activation
+from tercet.core.apply_version import BASELINE, describe, encode_activation
 from tercet.core.command import Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
@@ -65,11 +66,7 @@ class ApplyVersionMonitor:
 
     async def _activate(self, active: int) -> bool:
         """Poll the members and propose the newest common version; return whether that entry was applied."""
-        peers = self._replica.peer_ids()
-        timeout = self._replica.limits.request_timeout  # a learner may be farther away than any voter
-        reports = await gather_reports(self._peer_calls, peers, INTERNALS, timeout)
-        announced = {peer: _versions_in(reports.get(peer)) for peer in peers}
-        announced[self._replica.member_id] = self._own_versions
+        announced = await self._poll(active)
         newest = _newest_common(self._own_versions, announced)
         if newest is None or newest <= active:
             self._log_blockers(announced, active)
@@ -81,6 +78,21 @@ class ApplyVersionMonitor:
             self._world.probe.log("warn", "failed to raise the apply version", error=error.message)
             return False
         return True
+
+    async def _poll(self, active: int) -> dict[int, range]:
+        """Return the versions that each member supports, by its ID."""
+        replica = self._replica
+        announced = {replica.member_id: self._own_versions}
+        peers = replica.peer_ids()
+        if active < BASELINE:
+            # Connected members are still asked. If an operator has skipped a release, the activation would
+            # stop those that are not upgraded yet.
+            absent = (peer for peer in peers if replica.connected_since(peer) is None)
+            announced |= dict.fromkeys(absent, supported_up_to(BASELINE))
+        asked = [peer for peer in peers if peer not in announced]
+        timeout = replica.limits.request_timeout  # a learner may be farther away than any voter
+        reports = await gather_reports(self._peer_calls, asked, INTERNALS, timeout)
+        return announced | {peer: _versions_in(reports.get(peer)) for peer in asked}
 
     def _log_blockers(self, announced: dict[int, range], active: int) -> None:
         """Log the members that lack the version after ``active``, unless the last line had the same ones."""
@@ -100,11 +112,7 @@ class ApplyVersionMonitor:
 def supported_up_to(limit: int) -> range:
     """Return the versions that this build supports, without those above ``limit``. 0 means no limit."""
     supported = apply_version.SUPPORTED
-    if not limit:
-        return supported
-    # A limit below the oldest supported version cannot be met: announce that version alone.
-    count = max(1, limit + 1 - supported.start)
-    return supported[:count]
+    return supported[: limit + 1 - supported.start] if limit else supported
 
 
 def _newest_common(own: range, announced: dict[int, range]) -> int | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 import pytest
+import trio
 
 from tercet.core import apply_version
 from tercet.core.errors import CannotApply
@@ -128,16 +129,43 @@ def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch
     upgrade.run(body)
 
 
-@pytest.mark.costly
-def test_limit_below_the_oldest_supported_version_blocks_the_activation(
-    monkeypatch: pytest.MonkeyPatch,
+def found_without_n3(seconds: float, **limits: int) -> tuple[str | None, set[int]]:
+    """Return the leader and the active versions ``seconds`` after the first election of n1 and n2."""
+    simulation = Simulation(3, members=3)
+    cluster = simulation.cluster
+    for name, limit in limits.items():
+        cluster.reconfigure(name, max_apply_version=limit)
+    results = []
+
+    async def main() -> None:
+        cluster.start_one("n1")
+        cluster.start_one("n2")
+        with trio.fail_after(15):
+            while cluster.leader() is None:
+                await simulation.sim.sleep(0.05)
+        await simulation.sim.sleep(seconds)
+        versions = {replica.machine.apply_version.active for replica in cluster.replicas.values()}
+        results.append((cluster.leader(), versions))
+
+    simulation.run(main)
+    assert not simulation.sim.failures
+    return results[0]
+
+
+@pytest.mark.parametrize("seconds", [0.3, 10.0], ids=["at once", "after a poll"])
+def test_founder_that_is_down_blocks_only_the_versions_after_the_baseline(
+    monkeypatch: pytest.MonkeyPatch, seconds: float
 ) -> None:
-    upgrade = Upgrade(monkeypatch, max_apply_version=apply_version.INITIAL - 1)
+    monkeypatch.setattr(apply_version, "SUPPORTED", range(apply_version.INITIAL, NEW + 1))
+    _, versions = found_without_n3(seconds)
+    assert versions == {apply_version.BASELINE}
 
-    async def body(client: RpcClient) -> None:
-        await client.put(b"key", b"value")
 
-    upgrade.run(body, active=apply_version.INITIAL)
+def test_connected_member_that_lacks_the_baseline_blocks_it() -> None:
+    older = apply_version.BASELINE - 2
+    leader, _ = found_without_n3(0.0)
+    follower = "n2" if leader == "n1" else "n1"
+    assert found_without_n3(2.0, **{follower: older}) == (leader, {older})
 
 
 def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
