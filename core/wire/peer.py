@@ -70,7 +70,7 @@ class Purpose(IntEnum):
     MAIN = 0  # entries and bulk calls; also everything else while there is no priority connection
     PRIORITY = 1  # all other messages and calls, so that they do not wait behind entries
     SNAPSHOT = 2  # one snapshot
-    RELAY = 3  # a link of ``core.remote``; a member of 0.2 closes the connection
+    RELAY = 3  # a link of ``core.remote``
 
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):

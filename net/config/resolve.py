@@ -10,6 +10,7 @@ from collections.abc import Container, Mapping
 from dataclasses import fields, replace
 from typing import Any, Final
 
+from tercet.core.apply_version import BASELINE
 from tercet.net.common.address import read_url
 from tercet.net.common.compatibility import behavior_of
 from tercet.net.common.user_input import displayable, mask_password
@@ -301,6 +302,11 @@ def _check_features(values: _Values) -> None:
         raise FlagError(f"--reported-version: {problem}") from None
     if (learners := values.number("max-learners")) < 0:
         raise FlagError(f"--max-learners must be >=0, got {learners}")
+    if 0 < (version := values.number("max-apply-version")) < BASELINE:
+        raise FlagError(
+            f"--max-apply-version must be 0 or at least {BASELINE}, got {version}: this build cannot share "
+            "a cluster with one that lacks that version, so remove the flag"
+        )
     if (limit := values.seconds("machine-call-timeout")) <= 0:
         raise FlagError(f"--machine-call-timeout must be >0, got {duration_text(limit)}")
     if values.text("enable-v2v3") and values.flag("enable-v2"):  # clients would see other keys than with etcd

@@ -18,7 +18,6 @@ from typing import Final, TypeVar
 
 import trio
 
-from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.errors import TercetError
 from tercet.core.etcd.snapshot import Import
 from tercet.core.machine import Machine
@@ -659,8 +658,7 @@ class _Procedure:
 
     async def _check_tokens(self, promise: str, name: str) -> None:
         """Check that the next token of a restored or recovered node exceeds all that were issued."""
-        config = self._cluster.config(name)
-        if not config.peers or 0 < config.max_apply_version < RAISED_REVISION:
+        if not self._cluster.config(name).peers:
             return
         next_token = self._machine_of(name).revision + 1
         if next_token <= self._highest_token:

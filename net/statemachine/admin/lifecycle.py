@@ -21,7 +21,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from tercet.core.apply_version import PRESENCE_TABLES, RAISED_EVENTS
 from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -87,10 +86,6 @@ class Lifecycle:
         self.operations = stored_operations(rows)
         #: The class that each member runs, by state machine and member ID. The leader sets this per request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
-        #: Every member supports gaps between events (``RAISED_EVENTS``). The leader sets this too.
-        self.allows_event_gaps = False
-        #: Likewise for ``PRESENCE_TABLES``.
-        self.allows_presence = False
         #: An operation still has rows to move or delete, so the leader must call ``advance_operation``.
         self.has_work = self._next_name_to_advance() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
@@ -178,11 +173,6 @@ class Lifecycle:
     def _start_import(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Check the schema and the size of an export, and reserve the name for its rows."""
         imported = _decode_schema(request.schema)
-        if imported.presence and not self.allows_presence:
-            raise _failed_precondition(
-                f"the file has a presence table, which needs apply version {PRESENCE_TABLES}: upgrade all "
-                "members, and run the import again"
-            )
         # ``exported`` summarizes the file's rows, so the deployed classes can be checked before they arrive.
         summary = imported.exported or Contents()
         self._check_destination(request, imported, summary)
@@ -355,11 +345,6 @@ class Lifecycle:
         """
         if len(request.rows) > ROWS_MAX:
             raise _invalid_argument(f"a request can have at most {ROWS_MAX} rows")
-        if not self.allows_event_gaps and any(row.group == EVENT_GAPS for row in request.rows):
-            raise _failed_precondition(
-                "the numbers of the file's events have a gap, which needs apply version "
-                f"{RAISED_EVENTS}: upgrade all members, and run the import again"
-            )
         shift_difference = time_shift - request.time_shift
         writes_by_group: dict[str, GroupWrites] = {}
         for row in request.rows:
@@ -468,9 +453,8 @@ class Lifecycle:
         # The digest of the state machine's initial rows describes a state that is going away.
         self._rows.write(INITIAL, name.encode(), value=None)
         self._rows.write(GENERATIONS, name.encode(), _encode(generation_of(self._rows, name) + 1))
-        if self.allows_event_gaps:
-            for write in floor_writes(self._rows, name):
-                self._rows.write(*write)
+        for write in floor_writes(self._rows, name):
+            self._rows.write(*write)
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 

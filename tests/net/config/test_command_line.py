@@ -97,6 +97,11 @@ def test_malformed_command_line_raises_etcd_usage_error(words: list[str], messag
      "improperly formatted log rotation config: Input data was truncated"),
     (["--enable-log-rotation", "--log-outputs=a", '--log-rotation-config-json={"maxsize":"x"}'],
      "invalid log rotation config: Expected `int`, got `str` - at `$.maxsize`"),
+    (
+        ["--max-apply-version=12"],
+        "--max-apply-version must be 0 or at least 13, got 12: this build cannot share a cluster with one "
+        "that lacks that version, so remove the flag",
+    ),
     (["--max-learners=-1"], "--max-learners must be >=0, got -1"),
     (["--experimental-compact-hash-check-time=0s"],
      "--experimental-compact-hash-check-time must be >0 (set to 0s)"),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tercet.core.apply_version import LOGOUTS
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -85,16 +84,6 @@ def test_member_that_misses_a_logout_rejects_the_token_after_a_snapshot() -> Non
         assert await read_statuses(sim, leader, tokens) == [401, 200]
 
     in_cluster(test, enable_ui=True, bcrypt_cost=4, snapshot_count=10, snapshot_catchup_entries=2)
-
-
-def test_logout_is_rejected_until_all_members_are_upgraded() -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        leader = await leader_of(sim, cluster)
-        tokens = await log_in_twice(sim, leader)
-        assert "upgrade all members" in (await log_out(sim, leader, tokens[0]))["message"]
-        assert await read_statuses(sim, leader, tokens) == [200, 200]
-
-    in_cluster(test, enable_ui=True, bcrypt_cost=4, max_apply_version=LOGOUTS - 1)
 
 
 def test_audit_log_has_the_user_of_a_logout_but_not_the_token() -> None:

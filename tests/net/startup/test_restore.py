@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tercet.core.apply_version import RAISED_REVISION
 from tercet.core.etcd.data_dir import LOG_NAME
 from tercet.core.etcd.schema import CLUSTER_ID, SAVED_AT, EtcdState, StoredMember, encode_state
 from tercet.core.etcd.snapshot import Export
@@ -22,9 +20,8 @@ from tercet.net.real.client_world import client_world
 from tercet.net.replica.incarnation_guard import IncarnationGuard
 from tercet.net.startup.predecessors import Predecessor, find_predecessors
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
-from tercet.net.startup.revision_raise import append_raise
 
-from tests.support.net.startup.bench import CLUSTER, ELSEWHERE, FLAGS, MEMBERS, URLS, on_bench
+from tests.support.net.startup.bench import CLUSTER, ELSEWHERE, MEMBERS, URLS, on_bench
 
 
 def save_backup(disk, *, has_cluster_id=True, saved_at=0):
@@ -79,28 +76,6 @@ async def test_cluster_id_stays_only_without_a_token_and_with_saved_addresses(
     await restore(bench.world, "/backup.db", options)
     cluster_id = read_log([(LOG_NAME, bench.disk.read(f"/data/member/wal/{LOG_NAME}"))]).cluster_id
     assert cluster_id and (cluster_id == CLUSTER) == keeps_id
-
-
-@pytest.mark.parametrize(
-    ("limit", "active", "is_raised"),
-    [
-        (0, RAISED_REVISION - 1, True),
-        (RAISED_REVISION, RAISED_REVISION - 1, True),
-        (RAISED_REVISION - 1, RAISED_REVISION, True),
-        (RAISED_REVISION - 1, RAISED_REVISION - 1, False),
-    ],
-)
-@on_bench
-async def test_only_a_limit_below_an_inactive_apply_version_prevents_the_raise(
-    bench, limit, active, is_raised
-):
-    await bench.store(MEMBERS[:1], Incarnation(id=7, origin=5))
-    recovered = (await bench.load(**FLAGS)).recovered
-    recovered.committer.machine.apply_version.adopt(active, "the test")
-    raised = await append_raise(
-        bench.world, replace(bench.config, max_apply_version=limit), CLUSTER, recovered
-    )
-    assert (raised.state.log.last_index > recovered.state.log.last_index) == is_raised
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.apply_version import INITIAL, SUPPORTED
 from tercet.core.command import Command
 from tercet.core.machine_rows import decode_writes
 from tercet.core.wire.proto import auth_pb2, rpc_pb2
@@ -79,12 +78,8 @@ async def new_lock(db: tercet.Client, lease: tercet.Lease, key: str) -> tercet.L
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    ("method", "version"),
-    [(Tickets.take, SUPPORTED[-1]), ("tickets.take", SUPPORTED[-1]), (Tickets.take, INITIAL)],
-    ids=["typed", "by name", "initial apply version"],
-)
-def test_each_call_has_its_own_key_and_lock(method: Any, version: int, requests: list[Request]) -> None:
+@pytest.mark.parametrize("method", [Tickets.take, "tickets.take"], ids=["typed", "by name"])
+def test_each_call_has_its_own_key_and_lock(method: Any, requests: list[Request]) -> None:
     async def test(setting: ClusterEnv) -> None:
         for url in setting.cluster.endpoints:
             async with tercet.connect(url) as db, db.lease(60) as lease:
@@ -114,7 +109,7 @@ def test_each_call_has_its_own_key_and_lock(method: Any, version: int, requests:
                 batched = max(len(group.options) for request in requests for group in request.groups)
                 assert batched >= 8
 
-    with_cluster(test, members=3, options=OPTIONS | {"max_apply_version": version})
+    with_cluster(test, members=3, options=OPTIONS)
 
 
 @pytest.mark.parametrize("key_bytes", [257, 2 << 20])

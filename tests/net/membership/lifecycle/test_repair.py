@@ -20,6 +20,7 @@ from tercet.sim.faults.operator import call_unary
 
 from tests.support.net.damage import KEPT_COPY, backend_of, damage, disk_of
 from tests.support.net.deployment import Deployment, Node, simulated
+from tests.support.net.earlier_build import supporting_up_to
 from tests.support.plugins.tiers import nightly
 
 SCRUB = {"corrupt_check_time": "5s"}
@@ -311,10 +312,11 @@ async def test_damaged_member_that_leaves_does_not_return(site: Deployment) -> N
 
 
 async def remove_after_rejected_repair(
-    site: Deployment, *, is_stopped_first: bool = False, version: int = 0
+    site: Deployment, *, is_stopped_first: bool = False, version: int = REMOVAL_REASONS
 ) -> Node:
     """As an operator, remove a damaged member whose repair the leader rejects. Return its exited node."""
-    leader, node, _, absent = await found(site, "abcd", max_apply_version=version, **SCRUB)
+    with supporting_up_to(version):
+        leader, node, _, absent = await found(site, "abcd", **SCRUB)
     site.world._cluster.allow_removal(absent.host)
     site.world._cluster.allow_removal(node.host)
     await site.stop(absent)

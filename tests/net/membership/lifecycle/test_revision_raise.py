@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.apply_version import RAISED_REVISION
+from tercet.core.apply_version import BASELINE, RAISED_REVISION
 from tercet.core.command import Command
 from tercet.core.revision_raise import ROUNDED_MIN, TARGET_MAX, TICKS
 from tercet.jepsen_like.mutations.mutation import replaced
@@ -22,6 +22,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
+from tests.support.net.earlier_build import supporting_up_to
 from tests.support.net.startup.disasters import in_unchecked_cluster, put, reboot
 from tests.support.plugins.tiers import costly, costly_except
 
@@ -113,20 +114,19 @@ async def test_node_raises_its_revision_once_and_others_join_it(site: Deployment
 
 
 @pytest.mark.parametrize("has_peers", [True, costly(False)])
-@pytest.mark.parametrize("version", costly_except([0, RAISED_REVISION - 1], [RAISED_REVISION - 1]))
+@pytest.mark.parametrize("version", costly_except([BASELINE, RAISED_REVISION - 1], [RAISED_REVISION - 1]))
 @on_deployment
 async def test_tokens_rise_across_two_restores_of_one_file(
     site: Deployment, has_peers: bool, version: int
 ) -> None:
     (node,) = site.add("a")
-    node.flags = {"max_apply_version": version}
     if not has_peers:
         drop_peers(node)
-    await start(site, node)
-    site.detach_checkers()
-    await trio.sleep(1)
-    backup = await site.back_up(node)
-    del node.flags["max_apply_version"]
+    with supporting_up_to(version):
+        await start(site, node)
+        site.detach_checkers()
+        await trio.sleep(1)
+        backup = await site.back_up(node)
     for _ in range(2):
         tokens = [await next_token(site, node) for _ in range(5)]
         await rewind(site, node, "restore", backup)
@@ -166,20 +166,6 @@ async def test_power_cut_between_the_raise_and_the_first_request_leads_to_one_ra
         if has_served:
             break
     assert has_served and operations > 2
-
-
-@pytest.mark.costly
-@on_deployment
-async def test_incarnation_that_has_served_is_not_raised_by_an_upgrade(site: Deployment) -> None:
-    node = await found_alone(site, max_apply_version=RAISED_REVISION - 1)
-    await site.recover(node)
-    await start(site, node)
-    assert "--max-apply-version" in site.messages(node)
-    del node.flags["max_apply_version"]
-    await start(site, node)
-    await site.until(lambda: site.raft_node(node).machine.apply_version.active >= RAISED_REVISION)
-    await start(site, node)
-    assert site.raft_node(node).machine.store.compacted == -1
 
 
 @pytest.mark.costly
@@ -440,21 +426,6 @@ async def test_subscription_ends_when_its_client_follows(
             await client.call(Hotel.book, "last")
             assert (await anext(not_started))[1] == Booked("last")
             assert (await anext(named))[0] == lost.value.first
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize(("active", "limit", "is_raised"), [(-1, -1, False), (-1, 0, True), (0, -1, True)])
-@on_deployment
-async def test_raise_needs_a_limit_or_an_active_version_that_allows_it(
-    site: Deployment, active: int, limit: int, is_raised: bool
-) -> None:
-    node = await found_alone(site, max_apply_version=RAISED_REVISION + active)
-    await site.until(lambda: site.raft_node(node).machine.apply_version.active == RAISED_REVISION + active)
-    await trio.sleep(1)  # the backend saves that version
-    await site.recover(node)
-    node.flags["max_apply_version"] = RAISED_REVISION + limit
-    await start(site, node)
-    assert (await next_token(site, node) > 1000) == is_raised
 
 
 @on_deployment

@@ -9,11 +9,14 @@ import trio
 
 import tercet
 from tercet.core.apply_version import RAISED_EVENTS
+from tercet.core.command import Command
 from tercet.core.revision_raise import ROUNDED_MIN
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.core.wire.proto.internal_pb2 import RaiseRevision
 from tercet.net.client.machines.subscription import EVENTS
 
 from tests.support.net.deployment import Deployment, Node, on_deployment, simulated
+from tests.support.net.earlier_build import supporting_up_to
 from tests.support.plugins.tiers import costly_except
 
 HOUR_NS = 3600 * 10**9
@@ -171,10 +174,12 @@ async def test_numbers_rise_after_a_restore_with_a_fast_clock(site: Deployment) 
 async def test_numbers_follow_a_revision_that_is_ahead_unless_it_has_over_14_digits(
     site: Deployment, bump: int
 ) -> None:
-    node = await found_alone(site, max_apply_version=RAISED_EVENTS - 1)  # so the bump affects no event
-    backup = await site.back_up(node)
-    del node.flags["max_apply_version"]
-    await site.restore(node, backup, f"--bump-revision {bump} --mark-compacted")
+    node = await found_alone(site)
+    replica = site.raft_node(node)
+    await site.until(lambda: replica.machine.apply_version.allows(Command.RAISE_REVISION))
+    request = RaiseRevision(revision=bump)  # a raise of 0.2, which affects no event
+    await replica.requests.propose_and_wait(Command.RAISE_REVISION, request.SerializeToString())
+    await site.restore(node, await site.back_up(node))
     site.lost_ids.clear()
     await start(site, node)
     [number] = await book(site, node, "new")
@@ -182,27 +187,10 @@ async def test_numbers_follow_a_revision_that_is_ahead_unless_it_has_over_14_dig
 
 
 @pytest.mark.parametrize(
-    ("limit", "later_limit", "is_raised"),
-    [(-1, -1, False), (-1, 0, True), (0, -1, True)],
-)
-@on_deployment
-async def test_numbers_jump_only_if_the_limit_or_the_active_version_allows_it(
-    site: Deployment, limit: int, later_limit: int, is_raised: bool
-) -> None:
-    node = await found_alone(site, max_apply_version=RAISED_EVENTS + limit)
-    backup = await site.back_up(node)
-    node.flags["max_apply_version"] = RAISED_EVENTS + later_limit
-    await restore(site, node, backup)
-    assert (await book(site, node, "new") != [1]) == is_raised
-    assert ("subscribers may skip events" not in site.messages(node)) == is_raised
-    assert (site.raft_node(node).machine.apply_version.active >= RAISED_EVENTS) == is_raised
-
-
-@pytest.mark.parametrize(
     ("version", "bump", "expected"),
     [
         (RAISED_EVENTS, BUMP, [BUMP + 4, 2 * BUMP + 6]),
-        (RAISED_EVENTS - 1, BUMP, [3]),
+        (RAISED_EVENTS - 1, BUMP, [BUMP + 4]),
         (RAISED_EVENTS, 0, [3]),
     ],
 )
@@ -212,9 +200,10 @@ async def test_restore_of_several_voters_skips_as_many_numbers_as_revisions(
 ) -> None:
     nodes = site.add("ab")
     for node in nodes:
-        node.flags = {"machines": [Hotel], "max_apply_version": version}
-    await site.start(*nodes)
-    await site.converge()
+        node.flags = {"machines": [Hotel]}
+    with supporting_up_to(version):
+        await site.start(*nodes)
+        await site.converge()
     site.detach_checkers()
     await site.until(lambda: site.raft_node(nodes[0]).machine.apply_version.active == version)
     await book(site, nodes[0], "saved", "saved")

@@ -10,8 +10,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.apply_version import PRESENCE_TABLES
-from tercet.core.remote.keys import KEY_BYTES_MAX, Address
+from tercet.core.remote.keys import KEY_BYTES_MAX
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.faults.operator import LOGIN, call_unary
 
@@ -19,7 +18,7 @@ from tests.support.net.client.interruptions import restore_snapshot, save_snapsh
 from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.net.membership import enable_auth
 from tests.support.net.statemachine.operations import export, importing, options, rename, send, send_rows
-from tests.support.net.statemachine.presence import Fleet, Session, Without
+from tests.support.net.statemachine.presence import Fleet, Session
 
 
 async def wait_for(read: Callable[[], Awaitable[Any]], expected: object) -> None:
@@ -181,48 +180,3 @@ def test_keys_need_the_permission_of_the_query_and_none_on_the_instances() -> No
                 await ann.mirror(Fleet.online).__aenter__()
 
     with_cluster(main, options=options(Fleet))
-
-
-@pytest.mark.costly
-def test_class_waits_for_the_upgrade_while_the_former_one_serves() -> None:
-    def restart(env: ClusterEnv, name: str, **fields: Any) -> None:
-        env.sim.kill(name)
-        env.cluster.reconfigure(name, **fields)
-        env.cluster.start_one(name)
-
-    async def main(env: ClusterEnv) -> None:
-        async with env.connect() as db:
-            assert await db.call(Without.runs) == {}
-            await call_unary(db._client, "Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=7, TTL=600))
-            row = Address("Session", "a", 1, 1).row()
-            await call_unary(db._client, "KV/Put", rpc.PutRequest(key=row, lease=7))
-            for name in ("n1", "n2"):
-                restart(env, name, max_apply_version=0, **options(Fleet))
-                await trio.sleep(5)
-            assert (env.cluster.leader(), await db.call(Without.runs)) == ("n3", {})
-            restart(env, "n3", **options(Fleet))
-            await trio.sleep(5)
-            with pytest.raises(tercet.Rejected, match=r"waits for apply version 13: .* upgrade any"):
-                await db.call(Fleet.set_failing, False)
-            restart(env, "n3", max_apply_version=0)
-            await wait_for(lambda: db.call(Fleet.tokens), {"a": 2})
-
-    with_cluster(main, members=3, options=options(Without, max_apply_version=PRESENCE_TABLES - 1))
-
-
-def test_import_waits_for_the_upgrade() -> None:
-    exports = []
-
-    async def save(env: ClusterEnv) -> None:
-        async with env.connect() as db:
-            await db.call(Fleet.tokens)
-            exports.append(await export(db, "fleet"))
-
-    async def load(env: ClusterEnv) -> None:
-        [(header, rows)] = exports
-        async with env.connect() as db:
-            with pytest.raises(tercet.Rejected, match="presence table, which needs apply version 13"):
-                await send_rows(db, importing(header, "fleet"), rows)
-
-    with_cluster(save, options=options(Fleet))
-    with_cluster(load, options=options(max_apply_version=PRESENCE_TABLES - 1))

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from msgspec.msgpack import encode
 
 import tercet
-from tercet.core.apply_version import RAISED_EVENTS
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2
@@ -316,27 +315,22 @@ def test_subscriber_from_before_an_import_or_a_deletion_skips_no_event_silently(
     with_cluster(test, options=options(Votes))
 
 
-@pytest.mark.parametrize("allows_event_gaps", [True, False])
-def test_gaps_between_events_need_their_apply_version(allows_event_gaps: bool) -> None:
-    version = RAISED_EVENTS if allows_event_gaps else RAISED_EVENTS - 1
-
+def test_deletion_leaves_a_gap_between_events_and_an_import_rejects_a_false_one() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Votes.add, 1)
-            await trio.sleep(1)  # the apply version becomes active
             first, rows = await export(db, "votes")
             await run(db, delete("votes"))
             await db.call(Votes.add, 1)
             number, _ = await anext(db.subscribe(Votes, Added, since=0))
-            assert number == (3 if allows_event_gaps else 1)
+            assert number == 3
 
             rows.append(MachineRow(group="/event-gaps", key=event_key(1), value=encode(0)))
             first.row_count += 1
-            error = "not a gap" if allows_event_gaps else f"needs apply version {RAISED_EVENTS}"
-            with pytest.raises(tercet.Rejected, match=error):
+            with pytest.raises(tercet.Rejected, match="not a gap"):
                 await send_rows(db, importing(first, "copy"), rows)
 
-    with_cluster(test, options={**options(Votes), "max_apply_version": version})
+    with_cluster(test, options=options(Votes))
 
 
 def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_its_numbers() -> None:
