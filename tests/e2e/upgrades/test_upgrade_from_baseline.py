@@ -207,7 +207,8 @@ def test_embedded_members_at_an_older_apply_version_lose_no_write(baseline: Path
     last.arguments = [*unlimited, "--max-apply-version", str(SUPPORTED[-2])]
 
     def check_version_and_calls(restarted: Member) -> None:
-        assert restarted is last or restarted.apply_versions()[0] < SUPPORTED[-1]
+        # A leader activates the baseline's version whenever the limited member is not connected.
+        assert restarted is last or restarted.apply_versions()[0] <= max(SUPPORTED[-2], BASELINE_VERSION)
         cluster.check_calls()
 
     try:  # as a context manager, the cluster would wait for the newest version
