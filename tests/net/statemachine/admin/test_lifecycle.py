@@ -345,12 +345,12 @@ def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_i
                 with pytest.raises(tercet.Conflict, match="lost its turn"):
                     await events.acknowledge(1)
             async with db.subscribe(Votes, Added, name="mailer") as other:
-                assert await anext(other) == (1, Added(2))
-                await other.acknowledge(1)
+                assert await anext(other) == (3, Added(2))  # after the gap that the import has left
+                await other.acknowledge(3)
             await db.call(Votes.add, 3)
             async with events:  # its next turn has a position in the imported state
-                assert await anext(events) == (2, Added(5))
-            assert await anext(db.subscribe(Votes, Added, since=1)) == (2, Added(5))
+                assert await anext(events) == (4, Added(5))
+            assert await anext(db.subscribe(Votes, Added, since=3)) == (4, Added(5))
 
     with_cluster(test, options=options(Votes))
 
