@@ -73,7 +73,10 @@ def test_status_names_the_build(stored: Path, tmp_path: Path, capfd: pytest.Capt
 @each_stored("backup")
 def test_backup_has_the_rows_that_protect_events_and_timers_in_a_deployment(stored: Path) -> None:
     rows = dict(machine_rows_of(read_backup(lzma.decompress(stored.read_bytes()))))
-    assert rows[b"shop/newest-events\0Sold"] == b"\2" and rows[b"shop/timer-counts\0[sell"] == b"\1"
+    assert rows[b"shop/newest-events\0Sold"] == b"\2"
+    by_position = rows.get(b"shop/timer-counts\0[sell")
+    by_name = rows.get(b"shop/timer-counts\0{sell")  # from 0.3 on
+    assert {by_position, by_name} == {b"\1", None}
     assert b"shop/event-types\0Sold" not in rows
     schema = msgspec.msgpack.decode(rows[b"*schemas\0shop"], type=Schema)
     assert schema.stored_events == definition_of(Shop).schema.events

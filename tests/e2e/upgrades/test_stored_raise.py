@@ -43,7 +43,12 @@ def check_timers_and_keys(member: Member, db: tercet.SyncClient) -> None:
         db.call(Bank.deposit, "ann", 101, idempotency_key="accepted")
     assert db.call(Bank.read) == {"ann": 75, "bob": 30}
     timers = tercetctl(member, "machine", "timers", "bank")
-    assert '["ann","cem",7]' in timers.replace(" ", "") and "bob" not in timers
+    arguments = timers.replace(" ", "").partition("transfer")[2].strip()
+    assert arguments in (
+        '["ann","cem",7]',
+        '{"source":"ann","target":"cem","cents":7}',
+    )  # 0.2 and 0.3
+    assert "bob" not in timers
 
 
 @pytest.mark.parametrize("source", ["backend", "wal"])

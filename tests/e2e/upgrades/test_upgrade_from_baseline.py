@@ -20,7 +20,6 @@ import tercet
 from tercet.core import __version__
 from tercet.core.apply_version import BASELINE as BASELINE_VERSION
 from tercet.core.apply_version import SUPPORTED
-from tercet.core.revision_raise import ROUNDED_MIN
 
 from tests.support.e2e import running_calls, running_jobs, running_remote, shop
 from tests.support.e2e.background_writer import PAUSE_SECONDS, WRITES_MAX, BackgroundWriter
@@ -434,6 +433,6 @@ def test_tokens_rise_across_a_restore_by_the_baseline_a_new_backup_and_a_restore
                 subprocess.run(command, env=environment(), check=True)
                 start(build)
                 db.get("key")
-                assert next_token() > max(lost_token, ROUNDED_MIN)
+                assert next_token() > lost_token
     finally:
         cluster.kill_all()

@@ -1,6 +1,6 @@
 """The samples ``raised-*``, which ``stored_data`` saves: a recovered node, whose revision is raised.
 
-Its state machine was imported twice, and has idempotency keys and timers with positional arguments. One timer
+Its state machine was imported twice, and has idempotency keys and timers. One timer
 is pending in each sample, and has become due before any test opens it.
 """
 
