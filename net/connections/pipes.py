@@ -122,7 +122,7 @@ async def greet(connection: Connection, *, prefix: bytes = b"", secret: bytes = 
     try:
         welcome = body_of(await _read_packet(connection, b"", WELCOME), Welcome)
     except ProtocolError:
-        raise CannotRelay("it is Tercet 0.2, etcd or a gRPC proxy, which cannot relay calls") from None
+        raise CannotRelay("it is etcd or a gRPC proxy, which cannot relay calls") from None
     except (ConnectionAbortedError, ConnectionResetError):
         # A member that is killed or has no room for a connection does that too, so this is only a guess.
         raise CannotRelay("it has closed the connection, like a server that cannot relay calls") from None

@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from tercet.core.apply_version import RAISED_EVENTS, RAISED_REVISION
 from tercet.core.errors import Rejected
 from tercet.core.etcd.snapshot import Import
 from tercet.core.incarnation import Incarnation
@@ -31,13 +30,9 @@ from ..world import World
 from .predecessors import find_predecessors
 from .recovery import RecoveredState
 
-_REMEDY: Final = (
-    "fencing tokens may repeat: stop the old holders of locks, and reset the tokens that others store"
-)
 _AHEAD_REMEDY: Final = (
     "a clock is or was wrong: correct it, and save a new snapshot, because earlier ones lack this revision"
 )
-_EVENTS_REMEDY: Final = "subscribers may skip events: discard the positions that they have saved"
 
 
 async def append_raise(
@@ -45,18 +40,11 @@ async def append_raise(
 ) -> RecoveredState:
     """Make the raise durable in the WAL of the only member, and return the state with the longer log.
 
-    If the raise needs a newer apply version than ``config`` allows, this only logs a warning.
-
     Raises:
         Rejected: The clock is before 2026, or far behind the restored snapshot. Nothing was written.
         StorageFailed: The disk failed. The next start completes the raise.
     """
-    max_apply_version = config.max_apply_version
     machine = recovered.committer.machine
-    if max_apply_version and max(max_apply_version, machine.apply_version.active) < RAISED_REVISION:
-        reason = f"it needs apply version {RAISED_REVISION}, but --max-apply-version is {max_apply_version}"
-        world.probe.log("warn", "not raising the revision", reason=reason, hint=_REMEDY)
-        return recovered
     predecessors = find_predecessors(world, config.data_dir, cluster_id)
     saved_at = 0 if machine.incarnation.id else _snapshot_time(world, config.paths.imported_database)
     now = await _checked_time(world, saved_at)
@@ -75,15 +63,10 @@ async def append_raise(
         reason = f"the clock has {scale.revision_at(now)} ticks, but the data in {source} needs {target}"
         world.probe.log("warn", "the revision is ahead of the clock", reason=reason, hint=_AHEAD_REMEDY)
 
-    event_floor = 0
-    if max_apply_version and max(max_apply_version, machine.apply_version.active) < RAISED_EVENTS:
-        reason = f"it needs apply version {RAISED_EVENTS}, but --max-apply-version is {max_apply_version}"
-        world.probe.log("warn", "not raising the numbers of events", reason=reason, hint=_EVENTS_REMEDY)
-    else:
-        event_floor = target_at(now, highest_number(machine.custom.groups), saved_at)
-        # The revision also exceeds those of the predecessors. But microseconds would cost events two digits.
-        if scale == TICKS:
-            event_floor = max(event_floor, target)
+    event_floor = target_at(now, highest_number(machine.custom.groups), saved_at)
+    # The revision also exceeds those of the predecessors. But microseconds would cost events two digits.
+    if scale == TICKS:
+        event_floor = max(event_floor, target)
 
     state = recovered.state
     incarnation = recovered.claim.incarnation

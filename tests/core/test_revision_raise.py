@@ -106,11 +106,11 @@ def test_any_prefix_of_the_entries_leads_to_one_raise_of_old_data(durable_count:
     log = log_with(None)
     proposal = Incarnation(id=7, origin=5)
     incarnation = Incarnation(origin=5)
-    if prefix := raise_entries(log, 1, proposal, NOW)[:durable_count]:
+    if prefix := raise_entries(log, 1, proposal, NOW, NOW)[:durable_count]:
         log = log.append(prefix)
         incarnation = incarnation.after(proposal, 2)
     if is_raise_due(incarnation, log):
-        log = log.append(raise_entries(log, 1, None if incarnation.id else proposal, NOW))
+        log = log.append(raise_entries(log, 1, None if incarnation.id else proposal, NOW, NOW))
     machine = new_machine(INITIAL)
     machine.members.load([MemberView(1, "n1", ())], [])
     entries = log.entries(1, log.last_index)

@@ -100,7 +100,7 @@ class Attachment:
                 problems[url] = problem
         text = "; ".join(f"{url}: {problem}" for url, problem in problems.items())
         if any(isinstance(problem, CannotRelay) for problem in problems.values()):
-            text += ". Upgrade the members, and connect to them directly or through a TCP balancer"
+            text += ". Connect to the members directly or through a TCP balancer"
         raise ConnectionError(text)
 
     async def _dial(self, url: str, seconds: float) -> Pipe:

@@ -48,4 +48,4 @@ async def check_cannot_relay(endpoint: str) -> None:
         text = str(caught.value)
         timeout *= 4
     assert endpoint in text
-    assert "Upgrade the members, and connect to them directly" in text
+    assert "Connect to the members directly" in text
