@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, defaultdict
+from collections.abc import Set
 from itertools import combinations, product
 from math import inf
 from typing import Any, ClassVar, Final
@@ -34,6 +35,7 @@ from tercet.core.remote.packets import SILENCE_SECONDS, TO_CALLEE, TO_CALLER, Li
 
 from tests.support.core.remote.network import (
     INSTANCE,
+    NOT_STARTED,
     SERVICE,
     TIMEOUT_SECONDS,
     Attempt,
@@ -50,6 +52,23 @@ SIZES = st.sampled_from([10, 10, 10, 5000, 70_000, 300_000, VALUE_BYTES_MAX])
 STEPS = st.sampled_from([0, 1, 2, 3, 5, 8, 20])
 #: A window may be exceeded by one part, and by the frames without values.
 WINDOW_SLACK_BYTES: Final = 20 << 10
+
+#: The sizes of the arguments of the calls that follow a running one. The largest exceeds every new window.
+LATER_CALLS: Final = [(10,), (VALUE_BYTES_MAX,), (10, VALUE_BYTES_MAX, 10)]
+#: What can happen to a running call. See ``CallsMachine._interrupt``.
+INTERRUPTIONS: Final = ["cancel", "caller's link", "members' link", "callee's link", "revocation", "silence"]
+#: What the model exists for, apart from the outcomes. See ``CallsMachine._record_states``.
+STATES: Final = {
+    "a call took a shortcut",
+    "a call was cancelled while it ran and a later one waited",
+    "a circuit closed while a call ran and a later one was queued",
+    "a circuit closed while a call ran and a later one was small and undelivered",
+    "a circuit closed while a call ran and a later one was partly sent",
+    "a circuit closed during a stream",
+}
+OUTCOMES: Final = {
+    Outcome.RETURNED, Outcome.INTERRUPTED, Outcome.ABSENT, Outcome.NOT_SENT, Outcome.DENIED, Outcome.LOST,
+}  # fmt: skip
 
 fault = precondition(lambda machine: machine.allows_faults)
 
@@ -92,8 +111,8 @@ class Tap:
 
 
 class CallsMachine(RuleBasedStateMachine):
-    #: What all runs together have reached.
-    reached: ClassVar[set[object]] = set()
+    #: How many runs have reached each of ``STATES`` and ``OUTCOMES``.
+    reached: ClassVar[Counter[object]] = Counter()
 
     def __init__(self) -> None:
         super().__init__()
@@ -104,6 +123,7 @@ class CallsMachine(RuleBasedStateMachine):
         self.has_fault = False  # since the last repair
         self.calm_at = 0.0  # from then on, the faults before the last repair affect no new call
         self.undisturbed: set[Attempt] = set()
+        self.states: set[object] = set()  # those that this run has reached
 
     def _steps(self, steps: int) -> None:
         for _ in range(steps):
@@ -122,6 +142,8 @@ class CallsMachine(RuleBasedStateMachine):
         processes = self.network.processes
         if not processes[caller].is_frozen:
             attempt = processes[caller].call(processes[callee], **options)
+            if caller != callee and attempt.call.circuit.link not in (None, processes[caller].endpoint.link):
+                self.states.add("a call took a shortcut")
             if not self.has_fault and self.network.now >= self.calm_at:
                 self.undisturbed.add(attempt)
 
@@ -189,9 +211,20 @@ class CallsMachine(RuleBasedStateMachine):
     def cancel(self, pick: int, steps: int) -> None:
         unfinished = [attempt for attempt in self.network.attempts if attempt.call.outcome is None]
         if unfinished and not (attempt := unfinished[-pick % len(unfinished)]).caller.is_frozen:
-            attempt.caller.cancel(attempt)
-            self.cancelled_at.setdefault(attempt, self.network.now)
+            self._cancel(attempt)
         self._steps(steps)
+
+    def _cancel(self, attempt: Attempt) -> None:
+        waiting = [later for later in self._later_calls(attempt) if later.call.outcome is None]
+        if attempt.is_running and any(later.task is None for later in waiting):
+            self.states.add("a call was cancelled while it ran and a later one waited")
+        attempt.caller.cancel(attempt)
+        self.cancelled_at.setdefault(attempt, self.network.now)
+
+    def _later_calls(self, attempt: Attempt) -> list[Attempt]:
+        """Return the later calls on the same circuit."""
+        later_ones = self.network.attempts[attempt.label + 1 :]
+        return [later for later in later_ones if later.call.circuit is attempt.call.circuit]
 
     @rule(argument_bytes=st.sampled_from([10, 300_000, VALUE_BYTES_MAX]), steps=STEPS)
     def cancel_and_call_again(self, argument_bytes: int, steps: int) -> None:
@@ -315,6 +348,47 @@ class CallsMachine(RuleBasedStateMachine):
         self._steps(steps)
         self.network.users.grant_all(user, SERVICE)
 
+    @fault
+    @rule(
+        items=st.sampled_from([None, None, 3]),
+        later_calls=st.sampled_from(LATER_CALLS),
+        steps=st.integers(0, 3),
+        interruption=st.sampled_from(INTERRUPTIONS),
+    )
+    def interrupt_a_busy_circuit(
+        self, items: int | None, later_calls: tuple[int, ...], steps: int, interruption: str
+    ) -> None:
+        """Single rules rarely do this, because a call waits for the window only during a few steps."""
+        self.repair()
+        self._call(0, 1, items=items, waits=True)
+        running = self.network.attempts[-1]
+        self.network.settle()
+        for size in later_calls:
+            self._call(0, 1, argument_bytes=size)
+        self._steps(steps)
+        self._interrupt(running, interruption)
+
+    def _interrupt(self, attempt: Attempt, interruption: str) -> None:
+        if interruption == "cancel":
+            self._cancel(attempt)
+            return
+        self._disturb()
+        members = self.network.members
+        if interruption == "revocation":
+            self.revoke_briefly(process=0, steps=1)
+        elif interruption == "silence":
+            for socket in attempt.caller.sockets.values():
+                socket.is_stalled = True
+            self.run(ticks=round(GIVE_UP_SECONDS / TICK_SECONDS) + 1)
+        elif interruption == "members' link":
+            for socket in self.network.sockets():
+                if socket.node in members and socket.other.node in members:
+                    socket.node.close(socket.link)
+        else:
+            process = attempt.caller if interruption == "caller's link" else attempt.callee
+            for link in list(process.sockets):
+                process.close(link)
+
     @rule()
     def repair(self) -> None:
         network = self.network
@@ -377,6 +451,7 @@ class CallsMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if sys.exception() is None:  # a second failure would hide the first
             self._check_recovery()
+            self._record_states()
             self._check_nothing_remains()
 
     def _check_recovery(self) -> None:
@@ -392,15 +467,30 @@ class CallsMachine(RuleBasedStateMachine):
             attempt.callee.finish(attempt)
         for attempt in network.attempts:
             assert network.wait(attempt, TIMEOUT_SECONDS) is not None, "a call has stalled"
-            self.reached.add(attempt.outcome)
         self.only_faults_lose_calls()
         for caller, callee in product(network.processes, repeat=2):
             assert network.wait(caller.call(callee)) is Outcome.RETURNED
 
+    def _record_states(self) -> None:
+        for attempt in self.network.attempts:
+            self.states.add(attempt.outcome)
+            if attempt.outcome is Outcome.LOST and attempt.task and attempt not in self.cancelled_at:
+                self._record_closing(attempt)
+        self.reached.update(self.states)
+
+    def _record_closing(self, running: Attempt) -> None:
+        if running.items is not None:
+            self.states.add("a circuit closed during a stream")
+            return  # its items prove its start, which is the easier case
+        for later in self._later_calls(running):
+            # One closing gives all calls the same reason.
+            if later.outcome in NOT_STARTED and later.call.value == running.call.value:
+                stage = "partly sent" if later.argument_bytes > WINDOW_BYTES_MIN else "small and undelivered"
+                stage = stage if later.call.number else "queued"
+                self.states.add(f"a circuit closed while a call ran and a later one was {stage}")
+
     def _check_nothing_remains(self) -> None:
         network = self.network
-        if len(network.processes[0].sockets) > 1 and network.processes[0].opens_shortcuts:
-            self.reached.add("shortcut")
         network.run(IDLE_SECONDS + 2)
         assert not any(attempt.is_running for attempt in network.attempts)
         for process in network.processes:
@@ -428,8 +518,8 @@ def early_shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.core.remote.shortcuts.SHORTCUT_IDLE_SECONDS", 1.0)
 
 
-def check(first_seed: int, examples: int) -> None:
-    """Run the model, and check that its runs have reached the outcomes."""
+def check(first_seed: int, examples: int, *, runs_min: int, wanted: Set[object] = STATES | OUTCOMES) -> None:
+    """Run the model, and check that at least ``runs_min`` runs have reached each of ``wanted``."""
     CallsMachine.reached.clear()
     limits = settings(
         max_examples=examples,
@@ -438,16 +528,33 @@ def check(first_seed: int, examples: int) -> None:
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(seed(first_seed)(CallsMachine), settings=limits)  # type: ignore[no-untyped-call]
-    wanted = {Outcome.RETURNED, Outcome.INTERRUPTED, Outcome.ABSENT, Outcome.NOT_SENT, Outcome.LOST}
-    assert {*wanted, "shortcut"} <= CallsMachine.reached
+    rare = {state for state in wanted if CallsMachine.reached[state] < runs_min}
+    assert not rare, CallsMachine.reached
+
+
+def test_calls_keep_their_promises_in_a_short_search() -> None:
+    check(4, examples=20, runs_min=1, wanted=OUTCOMES - {Outcome.DENIED})
 
 
 @pytest.mark.costly
 def test_calls_keep_their_promises() -> None:
-    check(1, examples=100)
+    check(1, examples=100, runs_min=3)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("first_seed", [2, 3])
 def test_calls_keep_their_promises_in_a_long_search(first_seed: int) -> None:
-    check(first_seed, examples=1000)
+    check(first_seed, examples=1000, runs_min=30)
+
+
+def test_each_interruption_of_a_busy_circuit_keeps_the_promises() -> None:
+    """Unlike a search, this does not depend on a seed."""
+    CallsMachine.reached.clear()
+    for later_calls, steps, interruption in product(LATER_CALLS, (0, 2), INTERRUPTIONS):
+        machine = CallsMachine()
+        machine.interrupt_a_busy_circuit(None, later_calls, steps, interruption)
+        machine.teardown()
+    assert STATES - set(CallsMachine.reached) == {
+        "a call took a shortcut",
+        "a circuit closed during a stream",
+    }
