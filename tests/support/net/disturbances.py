@@ -93,6 +93,18 @@ class SweepEnv(ClusterEnv):
             link.release()
 
     @asynccontextmanager
+    async def responses_lost(self) -> AsyncIterator[None]:
+        """Run the body after the client's last request has taken effect, and then drop the response."""
+        links = self.sim.network.links(self.cluster.names, ["client"])
+        for link in links:
+            link.clogged += 1
+        await self.sim.sleep(_ROUND_TRIP_SECONDS)
+        yield
+        self.reset_connections("client")
+        for link in links:
+            link.release()
+
+    @asynccontextmanager
     async def client_paused(self) -> AsyncIterator[None]:
         """Run the body, such as a competing call, after the client's last request and before its next one."""
         self.sim.pause("client")
@@ -133,13 +145,8 @@ async def lose_request(env: SweepEnv) -> None:
 
 
 async def lose_response(env: SweepEnv) -> None:
-    links = env.sim.network.links(env.cluster.names, ["client"])
-    for link in links:
-        link.clogged += 1
-    await env.sim.sleep(_ROUND_TRIP_SECONDS)
-    env.reset_connections("client")
-    for link in links:
-        link.release()
+    async with env.responses_lost():
+        pass
 
 
 async def crash_client(env: SweepEnv) -> None:
