@@ -1,8 +1,9 @@
-"""The table of access holds on a simulated member, and has every RPC, HTTP path and field of a request."""
+"""The table of access holds on a simulated member, and has every RPC, HTTP path, field and parameter."""
 
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 from collections.abc import Iterator
 from dataclasses import replace
@@ -22,6 +23,7 @@ from tercet.net.world import World
 
 from tests.support.e2e.processes import HOST
 from tests.support.net.server.auth.callers import Certificates
+from tests.support.net.server.auth.parameters import parameters_of, record_lookups
 from tests.support.net.server.auth.rows import method_of
 from tests.support.net.server.auth.server import (
     ANONYMOUS_AT_GATEWAY,
@@ -43,7 +45,10 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 
 
 @pytest.mark.parametrize("name", TABLE)
-def test_only_allowed_callers_see_or_change_anything(name: str, certificates: Certificates) -> None:
+def test_only_allowed_callers_see_or_change_anything(
+    name: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looked_up = record_lookups(monkeypatch)
     section = TABLE[name]
     # A simulated member has no metrics. ``tests/e2e/access/test_access_table.py`` has that row.
     section = section._replace(rows=[row for row in section.rows if row.name != "GET /metrics"])
@@ -61,6 +66,9 @@ def test_only_allowed_callers_see_or_change_anything(name: str, certificates: Ce
 
     violations = run_in_world(test)
     assert not violations, "\n".join(violations)
+    assert not looked_up - parameters_of(_ROWS), "no row sets these parameters"
+    # Otherwise, the handlers have another way to read them, which ``record_lookups`` misses.
+    assert not parameters_of(section.rows) - looked_up, "no handler has looked for these parameters"
 
 
 def test_table_has_every_rpc() -> None:
@@ -78,6 +86,16 @@ def test_table_has_every_http_path() -> None:
             for node in ast.walk(ast.parse(file.read_text())):
                 if isinstance(node, ast.Constant) and re.fullmatch(r"/[a-z][\w/-]*", str(node.value)):
                     assert any(path.startswith(node.value) for path in paths), (file.name, node.value)
+
+
+@pytest.mark.parametrize(("method", "path"), console.ENDPOINTS)
+def test_console_endpoint_that_reads_a_body_has_a_row_with_one(method: str, path: str) -> None:
+    _, handler = console.ENDPOINTS[method, path]
+    source = inspect.getsource(handler)
+    bodies = [row.request for row in _ROWS if row.name.partition("?")[0] == f"{method} {path}"]
+    assert any(bodies) == ("request.body" in source)
+    has_fields = re.search(r"(json|msgpack)\.(decode|loads)|parse_(qs|form)", source)
+    assert not has_fields, "each body is one value so far: also check that each field has a row"
 
 
 def _all_fields(message: Descriptor, found: set[tuple[str, str]]) -> set[tuple[str, str]]:

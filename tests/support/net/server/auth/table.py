@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import tercet
 from tercet.net.server.http.health import CHECKS
 from tercet.net.statemachine.jobs.transfer import JobFormat
+from tercet.net.values.codec import encode
 
 from .callers import (
     ANYONE,
@@ -470,13 +472,18 @@ _OPENED: list[Step] = [("Machines/Subscription", _OPEN)]
 _STOCK = _SHOP | {"field": "stock"}
 _CURSOR = read("Machines/TableKeys", _STOCK, lambda response: response.cursor)
 _ROWS = {"with_values": True, "start": b"\0", "stop": b"\xff", "max_bytes": 1000}
+_VALUE = "GET /ui/value?field=stock&key=secret&machine="
+_DIGEST = blake2b(encode("secret"), digest_size=16).hexdigest()
 STATE = [
     Row("Machines/List", {}, USERS, SECRET, only_to=NOBODY),
     Row("GET /ui/rows?table=shop.stock", b"", READS_WHOLE, b"counts"),
     Row("GET /ui/rows?table=vault.stock", b"", ROOT, b"counts"),
     Row("GET /ui/rows?table=shop.stock&find=s", b"", READS_WHOLE, b"counts"),
-    Row("GET /ui/value?machine=shop&field=stock&key=secret", b"", READS_WHOLE, b"digest"),
-    Row("GET /ui/value?machine=vault&field=stock&key=secret", b"", ROOT, b"digest"),
+    Row("GET /ui/rows?table=vault.stock&find=s", b"", ROOT, b"counts"),
+    Row(f"{_VALUE}shop", b"", READS_WHOLE, SECRET),
+    Row(f"{_VALUE}vault", b"", ROOT, SECRET),
+    Row(f"{_VALUE}shop&digest=outdated", b"", READS_WHOLE, SECRET),
+    Row(f"{_VALUE}shop&digest={_DIGEST}", b"", READS_WHOLE, b'"json":null'),  # this would confirm a guess
     Row("Machines/Events", _SHOP, READS_PART, SECRET),
     Row("Machines/Events", _VAULT, ROOT, SECRET),
     Row("Machines/Events", _SHOP | {"only_last": True}, READS_PART),
@@ -534,9 +541,13 @@ OWN_MONITORING = [
     Row("ClusterHealth/Reports", {"with_details": True}, USERS, SECRET, only_to=NOBODY),
     Row("Traffic/Top", {}, ROOT),
     *(Row(f"GET /{path}/{check}", b"", ANYONE) for path, checks in CHECKS.items() for check in checks),
+    *(Row(f"GET /{path}/{check}?verbose=1&exclude=none", b"", ANYONE, SECRET, only_to=NOBODY)
+      for path, checks in CHECKS.items() for check in checks),
+    *(Row(f"GET /{path}?verbose=1&exclude=none", b"", ANYONE, SECRET, only_to=NOBODY) for path in CHECKS),
+    Row("GET /health?exclude=NOSPACE", b"", ANYONE, SECRET, only_to=NOBODY),
     Row("OPTIONS /v3/kv/range", b"", ANYONE),
     Row("PUT /config/local/log", b'{"Level": "DEBUG"}', NOBODY, denial="Authentication is enabled"),
-]
+]  # fmt: skip
 
 
 async def _own_id(server: Any) -> bytes:
@@ -554,12 +565,21 @@ CONSOLE = [
     Row("GET /ui/leases?limit=9", b"", USERS, b'"id":"%d"' % EMPTY_LEASE, only_to=ROOT),
     Row("GET /ui/leases?limit=9", b"", USERS, b'"ay9h","is_revocable":true', only_to=EDITS_WHOLE),
     Row("GET /ui/leases?limit=9", b"", USERS, b"ay9h", only_to=READS_WHOLE),  # k/a, of WHOLE_LEASE
-    # tests/e2e/console/test_console_served.py has a user that may read only one class, and the open calls.
+    # ``test_console_guards.py`` has a user that may read only one class, and the open calls.
     Row("GET /ui/served?page=1", b"", USERS, SECRET, only_to=ROOT, before=[("KV/Put", _SERVED_KEY)]),
+    *(
+        Row(f"GET /ui/served?page=1&{selection}", b"", USERS, SECRET, only_to=ROOT)
+        for selection in ("class=Room", "process=1", "find=s")
+    ),
+    Row("GET /ui/served?page=2", b"", USERS, b"Room", only_to=ROOT),
     Row("POST /ui/open-calls", b"", USERS, b"silent_members"),
+    Row("POST /ui/open-calls", b"1", USERS, b"silent_members"),
     Row("POST /ui/lead", _own_id, ROOT),
-    Row("GET /ui/raft/trace", b"", ROOT),
-    *(Row(f"GET /ui/raft/{name}", b"", ROOT, fails_later="no trace player") for name in ("page", "view")),
+    *(Row(f"GET /ui/raft/trace{query}", b"", ROOT) for query in ("", "?since=1")),
+    *(
+        Row(f"GET /ui/raft/{name}", b"", ROOT, fails_later="no trace player")
+        for name in ("page", "view", "page?since=1", "view?since=1")
+    ),
 ]
 
 # ---- the v2 API. It has its own users, here with the same names. Their whole is /k*, and their part is /k/a.
@@ -574,9 +594,14 @@ _V2_KEYS = [
     Row("GET /v2/keys/k/a?recursive=true", b"", READS_WHOLE, SECRET),
     Row("GET /v2/keys/k?recursive=true&wait=true&waitIndex=1", b"", READS_WHOLE, SECRET),
     Row("GET /v2/keys?recursive=true", b"", ROOT, SECRET),
+    Row("GET /v2/keys/k?sorted=true&stream=true", b"", READS_WHOLE, SECRET),
     # As in etcd 3.4, a write returns the previous value without read access.
     Row("PUT /v2/keys/k/a", b"value=secret", WRITES_PART, SECRET),
     Row("PUT /v2/keys/k/b?prevValue=secret", b"value=secret", WRITES_WHOLE),
+    Row("PUT /v2/keys/k/b?prevExist=true&noValueOnSuccess=true", b"value=secret", WRITES_WHOLE),
+    Row("PUT /v2/keys/k/b?prevIndex=999", b"value=secret", WRITES_WHOLE, fails_later="Compare failed"),
+    Row("PUT /v2/keys/k/b", b"refresh=true&ttl=9000", WRITES_WHOLE, SECRET),
+    Row("PUT /v2/keys/k/new?dir=true", b"", WRITES_WHOLE, after=[("DELETE /v2/keys/k/new?dir=true", b"")]),
     Row("POST /v2/keys/k", b"value=new", WRITES_WHOLE),
     Row("DELETE /v2/keys/k/a", b"", WRITES_PART, after=_V2_RESTORE),
     Row("DELETE /v2/keys/k/a?recursive=true", b"", WRITES_WHOLE, after=_V2_RESTORE),
