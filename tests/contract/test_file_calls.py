@@ -14,16 +14,16 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import Phase
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from tercet.sim.testbed.world import SimulatedWorld
 
-pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="the reference is Linux"),
-    pytest.mark.costly,
-]
+from tests.support.model_search import search_model
+from tests.support.plugins.tiers import costly
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the reference is Linux")
 
 SLOTS = st.integers(0, 2)
 PLAIN = ["a", "b", "d", "f", "l", "d/a", "d/e", "d/f", "d/e/a", "l/f"]
@@ -100,6 +100,7 @@ class FileCalls(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.steps: list[tuple[Step, object]] = []
+        self.reached: set[object] = set()  # the names of the errors
         self.seed = 0
         self.outside, self.umask = os.getcwd(), os.umask(0o022)
         self.scratch = os.path.realpath(tempfile.mkdtemp())
@@ -115,7 +116,10 @@ class FileCalls(RuleBasedStateMachine):
                 with suppress(ValueError):
                     if not f"{os.path.realpath(f'{base}/{part}')}/".startswith(f"{self.top}/"):
                         return
-        self.steps.append((step, self.real.outcome(step)))
+        outcome = self.real.outcome(step)
+        self.steps.append((step, outcome))
+        if isinstance(outcome, tuple) and outcome[0] in errno.errorcode.values():
+            self.reached.add(outcome[0])
 
     def teardown(self) -> None:
         for descriptor in self.real.fds:
@@ -205,11 +209,11 @@ class FileCalls(RuleBasedStateMachine):
         self.call(lambda p: summarize(os.fstat(p.fds[slot])))
 
 
-TestFileCalls = FileCalls.TestCase
-TestFileCalls.settings = settings(
-    max_examples=60,
-    stateful_step_count=50,
-    deadline=None,
-    derandomize=True,
-    suppress_health_check=list(HealthCheck),
-)
+#: Every user gets these, also root.
+ERRORS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENAMETOOLONG", "EINVAL", "EBADF")
+
+
+@pytest.mark.parametrize(("seed", "examples"), [(1, 10), costly(3, 60)])
+def test_simulated_calls_have_the_results_of_real_ones(seed: int, examples: int) -> None:
+    # Shrinking would take minutes, and a failure names its call.
+    search_model(FileCalls, ERRORS, seed=seed, examples=examples, steps=50, phases=[Phase.generate])

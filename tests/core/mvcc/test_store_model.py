@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 import pytest
 from google.protobuf.message import Message
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -20,6 +19,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.checkers.state_dump import dump
 
 from tests.support.core.restart import restarted
+from tests.support.model_search import search_model
+from tests.support.plugins.tiers import costly
 
 KEYS = st.sampled_from([b"a", b"ab", b"abc", b"b", b"ba", b"c", b"\x00", b"\xff", b"a\xff"])
 ENDS = st.sampled_from([b"", b"", b"\x00", b"b", b"c", b"ac", b"a", b"\xff", b"\x00\x00"])
@@ -85,6 +86,7 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         super().__init__()
         self.machine = Machine()
         self.model = Model()
+        self.reached: set[object] = set()
 
     def apply(self, kind: Command, request: Message) -> object:
         data = encode_command(kind, 1, 1, request.SerializeToString())
@@ -114,6 +116,8 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         operations += [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value)) for key, value in puts]
         assert self.apply(Command.TXN, rpc.TxnRequest(success=operations)) is None
         self.model.write(puts, deletes)
+        if len({is_put for _, is_put in self.model.changes.get(self.model.revision, [])}) == 2:
+            self.reached.add("a revision with a put and a deletion")
 
     @rule(back=st.integers(-1, 6), physical=st.booleans())
     def compact(self, back: int, physical: bool) -> None:
@@ -132,6 +136,8 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         before = dump(self.machine)
         self.machine = restarted(self.machine)
         assert dump(self.machine) == before
+        if self.model.compacted > 1:
+            self.reached.add("a restore after a compaction")
 
     @rule(key=KEYS, end=ENDS, back=st.integers(-1, 8), limit=st.integers(0, 3), descending=st.booleans())
     def read(self, key: bytes, end: bytes, back: int, limit: int, descending: bool) -> None:
@@ -145,12 +151,17 @@ class StoreAgainstTwin(RuleBasedStateMachine):
             with pytest.raises(RpcError) as caught:
                 self.machine.range(request)
             assert caught.value == expected
+            self.reached.add(expected.message)
             return
         header_revision, body = self.machine.range(request)
         response = rpc.RangeResponse.FromString(body)
         assert header_revision == self.model.revision
         assert response.count == len(rows)
         assert response.more == (0 < limit < len(rows))
+        if response.more:
+            self.reached.add("a read beyond its limit")
+        if rows != self.model.rows(key, end, 0):
+            self.reached.add("a read of keys that have changed since")
         shown = rows[::-1] if descending else rows
         assert shown[: limit or None] == [
             Row(kv.key, kv.create_revision, kv.mod_revision, kv.version, kv.value) for kv in response.kvs
@@ -165,6 +176,8 @@ class StoreAgainstTwin(RuleBasedStateMachine):
             assert after > revision
             found += [(e.record.mod_revision, e.record.key, bool(e.record.version)) for e in events]
             revision = after
+        if not all(is_put for _, _, is_put in found):
+            self.reached.add("a history with a deletion")
         assert found == [
             (revision, changed, is_put)
             for revision in range(start, self.model.revision + 1)
@@ -184,5 +197,17 @@ class StoreAgainstTwin(RuleBasedStateMachine):
         assert self.machine.store.live_count() == len(self.model.states[self.model.revision])
 
 
-StoreAgainstTwin.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestStoreAgainstModel = pytest.mark.costly(StoreAgainstTwin.TestCase)
+STATES = (
+    "a revision with a put and a deletion",
+    "a restore after a compaction",
+    "a read beyond its limit",
+    "a read of keys that have changed since",
+    "a history with a deletion",
+    rpc_errors.COMPACTED.message,
+    rpc_errors.FUTURE_REVISION.message,
+)
+
+
+@pytest.mark.parametrize(("seed", "examples"), [(1, 20), costly(2, 60)])
+def test_store_matches_the_model(seed: int, examples: int) -> None:
+    search_model(StoreAgainstTwin, STATES, seed=seed, examples=examples, steps=40)

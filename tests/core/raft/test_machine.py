@@ -10,7 +10,6 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -30,6 +29,9 @@ from tercet.core.raft import (
 from tercet.sim.checkers.invariants import Invariants
 from tercet.sim.model.disk import Disk, Survival
 
+from tests.support.model_search import search_model
+from tests.support.plugins.tiers import costly
+
 NODES = st.integers(0, 4)
 PICKS = st.integers(0, 1 << 16)
 
@@ -43,6 +45,10 @@ class Peer:
 
 class RaftMachine(RuleBasedStateMachine):
     """Three or five nodes, a pool of in-flight messages, and disks that write only when a rule runs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reached: set[object] = set()
 
     @initialize(
         size=st.sampled_from((3, 3, 5)),
@@ -71,6 +77,8 @@ class RaftMachine(RuleBasedStateMachine):
     def _start(self, peer: Peer) -> None:
         peer.state = peer.disk.restart(peer.config)
         self.watch.restarted(peer.config.node_id, peer.state)
+        if peer.disk.entries:
+            self.reached.add("a restart with entries")
 
     def _peer(self, pick: int) -> Peer:
         return self.peers[pick % len(self.peers)]
@@ -79,15 +87,24 @@ class RaftMachine(RuleBasedStateMachine):
         if peer.state is None:
             return
         node_id = peer.config.node_id
+        last_index = peer.state.log.last_index
+        last_term = peer.state.log.term_at(last_index)
         peer.state, effects = step(peer.state, event)
+        if peer.state.log.last_index < last_index or peer.state.log.term_at(last_index) != last_term:
+            self.reached.add("an overwritten entry")
         self.watch.observe(node_id, peer.state, effects)
         self.in_flight += effects.send
         if not peer.disk.add(effects):
             self.in_flight += effects.send_after_persist
         for entry in effects.committed:
             assert peer.disk.entries[entry.index - 1] == entry, "applied before it was durable"
+            if entry.data:
+                self.reached.add("a committed proposal")
+            if entry.term != peer.disk.entries[0].term:
+                self.reached.add("commits of two leaders")
         for read in effects.reads:
             self.watch.read_confirmed(node_id, read.context, read.read_index)
+            self.reached.add("a confirmed read")
 
     @rule(pick=NODES, ticks=st.integers(1, 4))
     def tick(self, pick: int, ticks: int) -> None:
@@ -140,10 +157,36 @@ class RaftMachine(RuleBasedStateMachine):
     @rule()
     def settle(self) -> None:
         """Deliver all messages and complete all writes for several rounds."""
+        self._settle(isolated=None)
+
+    def _settle(self, isolated: Peer | None) -> None:
+        lost_id = 0 if isolated is None else isolated.config.node_id
         for _ in range(12):
             for message in [self.in_flight.pop(0) for _ in range(len(self.in_flight))]:
-                self._step(self.peers[message.to - 1], Receive(message))
+                if lost_id not in (message.to, message.sender):
+                    self._step(self.peers[message.to - 1], Receive(message))
             self.write_all()
+
+    def _elect(self, first: int, isolated: Peer | None = None) -> Peer | None:
+        """Let the other nodes tick in turn until one of them leads. Return it; None after 20 turns."""
+        for pick in range(first, first + 20):
+            for peer in self.peers:
+                if peer is not isolated and peer.state is not None and peer.state.role == Role.LEADER:
+                    return peer
+            if self._peer(pick) is not isolated:
+                self._step(self._peer(pick), Tick())
+            self._settle(isolated)
+        return None
+
+    @rule(first=NODES, replaces_leader=st.booleans())
+    def propose_at_the_leader(self, first: int, replaces_leader: bool) -> None:
+        """Single rules rarely elect a leader, and hardly ever one whose log conflicts with another."""
+        if leader := self._elect(first):
+            self.propose(self.peers.index(leader), count=2)
+            if not replaces_leader:
+                self.settle()
+            elif successor := self._elect(first, isolated=leader):
+                self._step(successor, Tick())  # its heartbeat is then in flight to the former leader
 
     @rule(pick=NODES, survives=st.integers(0, 2))
     def crash(self, pick: int, survives: int) -> None:
@@ -204,7 +247,15 @@ class RaftMachine(RuleBasedStateMachine):
             assert state.persisted_index <= state.log.last_index
 
 
-RaftMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=60, deadline=None, suppress_health_check=list(HealthCheck)
+STATES = (
+    "a committed proposal",
+    "commits of two leaders",
+    "an overwritten entry",
+    "a confirmed read",
+    "a restart with entries",
 )
-TestRaftMachine = pytest.mark.costly(RaftMachine.TestCase)
+
+
+@pytest.mark.parametrize(("seed", "examples"), [(1, 15), costly(2, 60)])
+def test_raft_is_safe_under_faults(seed: int, examples: int) -> None:
+    search_model(RaftMachine, STATES, seed=seed, examples=examples, steps=60)

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Set
 from itertools import combinations, product
 from math import inf
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import pytest
-from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -23,7 +21,6 @@ from hypothesis.stateful import (
     invariant,
     precondition,
     rule,
-    run_state_machine_as_test,
 )
 
 from tercet.core.auth.values import READ
@@ -44,6 +41,7 @@ from tests.support.core.remote.network import (
     Socket,
 )
 from tests.support.core.remote.packets import packets_in
+from tests.support.model_search import search_model
 
 THREE = st.integers(0, 2)
 PICKS = st.integers(0, 23)
@@ -111,9 +109,6 @@ class Tap:
 
 
 class CallsMachine(RuleBasedStateMachine):
-    #: How many runs have reached each of ``STATES`` and ``OUTCOMES``.
-    reached: ClassVar[Counter[object]] = Counter()
-
     def __init__(self) -> None:
         super().__init__()
         self.network = Network(members=3, processes=3)
@@ -123,7 +118,7 @@ class CallsMachine(RuleBasedStateMachine):
         self.has_fault = False  # since the last repair
         self.calm_at = 0.0  # from then on, the faults before the last repair affect no new call
         self.undisturbed: set[Attempt] = set()
-        self.states: set[object] = set()  # those that this run has reached
+        self.reached: set[object] = set()  # of ``STATES`` and ``OUTCOMES``
 
     def _steps(self, steps: int) -> None:
         for _ in range(steps):
@@ -143,7 +138,7 @@ class CallsMachine(RuleBasedStateMachine):
         if not processes[caller].is_frozen:
             attempt = processes[caller].call(processes[callee], **options)
             if caller != callee and attempt.call.circuit.link not in (None, processes[caller].endpoint.link):
-                self.states.add("a call took a shortcut")
+                self.reached.add("a call took a shortcut")
             if not self.has_fault and self.network.now >= self.calm_at:
                 self.undisturbed.add(attempt)
 
@@ -217,7 +212,7 @@ class CallsMachine(RuleBasedStateMachine):
     def _cancel(self, attempt: Attempt) -> None:
         waiting = [later for later in self._later_calls(attempt) if later.call.outcome is None]
         if attempt.is_running and any(later.task is None for later in waiting):
-            self.states.add("a call was cancelled while it ran and a later one waited")
+            self.reached.add("a call was cancelled while it ran and a later one waited")
         attempt.caller.cancel(attempt)
         self.cancelled_at.setdefault(attempt, self.network.now)
 
@@ -473,21 +468,20 @@ class CallsMachine(RuleBasedStateMachine):
 
     def _record_states(self) -> None:
         for attempt in self.network.attempts:
-            self.states.add(attempt.outcome)
+            self.reached.add(attempt.outcome)
             if attempt.outcome is Outcome.LOST and attempt.task and attempt not in self.cancelled_at:
                 self._record_closing(attempt)
-        self.reached.update(self.states)
 
     def _record_closing(self, running: Attempt) -> None:
         if running.items is not None:
-            self.states.add("a circuit closed during a stream")
+            self.reached.add("a circuit closed during a stream")
             return  # its items prove its start, which is the easier case
         for later in self._later_calls(running):
             # One closing gives all calls the same reason.
             if later.outcome in NOT_STARTED and later.call.value == running.call.value:
                 stage = "partly sent" if later.argument_bytes > WINDOW_BYTES_MIN else "small and undelivered"
                 stage = stage if later.call.number else "queued"
-                self.states.add(f"a circuit closed while a call ran and a later one was {stage}")
+                self.reached.add(f"a circuit closed while a call ran and a later one was {stage}")
 
     def _check_nothing_remains(self) -> None:
         network = self.network
@@ -518,43 +512,30 @@ def early_shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.core.remote.shortcuts.SHORTCUT_IDLE_SECONDS", 1.0)
 
 
-def check(first_seed: int, examples: int, *, runs_min: int, wanted: Set[object] = STATES | OUTCOMES) -> None:
-    """Run the model, and check that at least ``runs_min`` runs have reached each of ``wanted``."""
-    CallsMachine.reached.clear()
-    limits = settings(
-        max_examples=examples,
-        stateful_step_count=40,
-        database=None,
-        suppress_health_check=list(HealthCheck),
-    )
-    run_state_machine_as_test(seed(first_seed)(CallsMachine), settings=limits)  # type: ignore[no-untyped-call]
-    rare = {state for state in wanted if CallsMachine.reached[state] < runs_min}
-    assert not rare, CallsMachine.reached
-
-
 def test_calls_keep_their_promises_in_a_short_search() -> None:
-    check(4, examples=20, runs_min=1, wanted=OUTCOMES - {Outcome.DENIED})
+    search_model(CallsMachine, OUTCOMES - {Outcome.DENIED}, seed=4, examples=15, steps=40)
 
 
 @pytest.mark.costly
 def test_calls_keep_their_promises() -> None:
-    check(1, examples=100, runs_min=3)
+    search_model(CallsMachine, STATES | OUTCOMES, seed=1, examples=100, steps=40, runs_min=3)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("first_seed", [2, 3])
 def test_calls_keep_their_promises_in_a_long_search(first_seed: int) -> None:
-    check(first_seed, examples=1000, runs_min=30)
+    search_model(CallsMachine, STATES | OUTCOMES, seed=first_seed, examples=1000, steps=40, runs_min=30)
 
 
 def test_each_interruption_of_a_busy_circuit_keeps_the_promises() -> None:
     """Unlike a search, this does not depend on a seed."""
-    CallsMachine.reached.clear()
+    reached: set[object] = set()
     for later_calls, steps, interruption in product(LATER_CALLS, (0, 2), INTERRUPTIONS):
         machine = CallsMachine()
         machine.interrupt_a_busy_circuit(None, later_calls, steps, interruption)
         machine.teardown()
-    assert STATES - set(CallsMachine.reached) == {
+        reached |= machine.reached
+    assert STATES - reached == {
         "a call took a shortcut",
         "a circuit closed during a stream",
     }

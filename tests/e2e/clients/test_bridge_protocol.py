@@ -19,20 +19,21 @@ from itertools import count
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import Phase
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
     invariant,
     precondition,
     rule,
-    run_state_machine_as_test,
 )
 
 import tercet
 
 from tests.support.e2e.processes import TIMEOUT, Cluster
+from tests.support.model_search import search_model
 from tests.support.paths import SUPPORT
+from tests.support.plugins.tiers import nightly
 
 OPERATIONS = ("get", "transaction", "lock", "next")
 _numbers = count()
@@ -103,6 +104,7 @@ class Bridges(RuleBasedStateMachine):
         super().__init__()
         self.program = Program(cluster)
         self.steps = 0
+        self.reached: set[object] = set()
 
     @rule()
     def put(self) -> None:
@@ -110,12 +112,14 @@ class Bridges(RuleBasedStateMachine):
 
     @rule(
         operation=st.sampled_from(OPERATIONS),
-        point=st.integers(0, 200),
+        point=st.integers(0, 20) | st.integers(0, 200),  # a short call has no late point
         handler=st.sampled_from(["raise", "call", "join", "fork"]),
     )
     def call_with_signal(self, operation: str, point: int, handler: str) -> None:
         outcome = self.program.operate("sync", "signal", operation, point, handler)
         assert outcome in (("closed", True) if "sync" in self.program.closed else (True, False))
+        if outcome is True:
+            self.reached.add("a signal during a call")
 
     @rule(
         operation=st.sampled_from(OPERATIONS),
@@ -125,6 +129,8 @@ class Bridges(RuleBasedStateMachine):
     def await_with_cancellation(self, operation: str, delays: list[float], loop: str) -> None:
         outcome = self.program.operate("asyncio", "cancel", operation, delays, loop)
         assert outcome is None or "asyncio" in self.program.closed
+        if delays:
+            self.reached.add("a cancellation")
 
     @precondition(lambda self: "sync" not in self.program.closed)
     @rule(name=st.sampled_from("ab"), where=st.sampled_from(["main", "asyncio", "background"]))
@@ -132,6 +138,7 @@ class Bridges(RuleBasedStateMachine):
         command = ("drop", name, where) if name in self.program.locks else ("hold", name)
         assert self.program.send("sync", *command) is None
         self.program.locks ^= {name}
+        self.reached.add("a held lock")
 
     @rule(finalize=st.booleans())
     def fork(self, finalize: bool) -> None:
@@ -162,16 +169,19 @@ class Bridges(RuleBasedStateMachine):
         self.program.close()
 
 
-@pytest.mark.nightly
-def test_interleaved_calls_signals_cancellations_forks_and_exits(cluster: Cluster) -> None:
-    options = settings(
-        max_examples=int(os.environ.get("BRIDGE_EXAMPLES", "5")),
-        stateful_step_count=40,
-        deadline=None,
+@pytest.mark.parametrize(("seed", "examples", "steps"), [(2, 2, 15), nightly(3, 5, 40)])
+def test_interleaved_calls_signals_cancellations_forks_and_exits(
+    cluster: Cluster, seed: int, examples: int, steps: int
+) -> None:
+    long_search = int(os.environ.get("BRIDGE_EXAMPLES", "0"))
+    search_model(
+        lambda: Bridges(cluster),
+        ["a signal during a call", "a cancellation", "a held lock"],
+        seed=None if long_search else seed,
+        examples=long_search or examples,
+        steps=steps,
         phases=[Phase.generate],  # each attempt to shrink a hang would take the whole timeout
-        suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(lambda: Bridges(cluster), settings=options)  # type: ignore[no-untyped-call]
 
 
 @pytest.mark.costly

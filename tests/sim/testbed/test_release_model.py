@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 
 import pytest
 import trio
-from hypothesis import Phase, settings
+from hypothesis import Phase
 from hypothesis import strategies as st
-from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import initialize, precondition, rule
 
 import tercet
 from tercet.net.statemachine.classes.definition import definition_of
@@ -27,7 +27,9 @@ from tercet.net.statemachine.deployment import rewrite
 from tercet.sim.cluster import Cluster
 from tercet.strategies import ClusterMachine
 
+from tests.support.model_search import search_model
 from tests.support.net.statemachine.operations import export, importing, send_rows
+from tests.support.plugins.tiers import nightly
 
 T = TypeVar("T")
 
@@ -254,6 +256,7 @@ class Releases(ClusterMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        self.reached: set[object] = set()
         self.model = Model()
         self.releases = [Release()]
         self.deployed = self.releases[0]
@@ -289,6 +292,7 @@ class Releases(ClusterMachine):
         )
         self.releases.append(new)
         self.run(self.deploy, new, calls)
+        self.reached.add("a conversion" if "version" in edits else "a compatible release")
 
     @rule(calls=CALLS, later=CALLS)
     def release_and_roll_back(self, calls: list[Call], later: list[Call]) -> None:
@@ -298,6 +302,7 @@ class Releases(ClusterMachine):
         self.call([("mark", 0), ("mark", 1), ("count", 0), *calls])
         self.run(self.deploy, previous, later)
         self.call(later)
+        self.reached.add("a rollback")
 
     def compatible(self) -> list[Release]:
         """Return the other releases that can read the stored state."""
@@ -327,6 +332,7 @@ class Releases(ClusterMachine):
         self.run(self.lead_with, candidates[choice % len(candidates)])
         self.run(self.make_calls, [("schedule", 0), *calls])
         self.run(self.deploy, self.deployed, [])
+        self.reached.add("a canary")
 
     @rule(choice=st.integers(0, 9))
     def restart_with_unreadable_release(self, choice: int) -> None:
@@ -361,6 +367,7 @@ class Releases(ClusterMachine):
         if is_readable:
             self.model = deepcopy(model)
             self.answered = list(answered)
+            self.reached.add("an import")
         self.run(self.compare)
 
     async def wait_for_all_members(self) -> None:
@@ -464,10 +471,18 @@ def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop(MODULE, None)
 
 
-@pytest.mark.nightly
 @pytest.mark.usefixtures("_slow_rewrites")
-def test_cluster_equals_the_model_through_releases_rollbacks_and_faults() -> None:
-    search = settings(max_examples=5, stateful_step_count=10, derandomize=True, phases=[Phase.generate])
-    if examples := int(os.environ.get("RELEASE_EXAMPLES", 0)):
-        search = settings(max_examples=examples, stateful_step_count=10)
-    run_state_machine_as_test(Releases, settings=search)  # type: ignore[no-untyped-call, unused-ignore]
+@pytest.mark.parametrize(
+    ("seed", "examples", "steps", "wanted"),
+    [
+        (1, 2, 3, []),
+        nightly(2, 5, 10, []),
+    ],
+)
+def test_cluster_equals_the_model_through_releases_rollbacks_and_faults(
+    seed: int, examples: int, steps: int, wanted: list[str]
+) -> None:
+    if long_search := int(os.environ.get("RELEASE_EXAMPLES", 0)):
+        search_model(Releases, wanted, seed=None, examples=long_search, steps=10)
+    else:
+        search_model(Releases, wanted, seed=seed, examples=examples, steps=steps, phases=[Phase.generate])
