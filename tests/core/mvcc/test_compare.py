@@ -39,9 +39,13 @@ def test_comparisons_match_the_model(seed: int) -> None:
     rng = random.Random(seed)
     store = random_store(rng)
     model = Model(store)
+    outcomes = set()
     for _ in range(80):
         compares = [random_compare(rng, store) for _ in range(rng.choice([1, 1, 2]))]
-        assert finish(selection(store, *compares)).succeeded == all(map(model.holds, compares)), compares
+        expected = all(map(model.holds, compares))
+        assert finish(selection(store, *compares)).succeeded == expected, compares
+        outcomes.add(expected)
+    assert outcomes == {False, True}
 
 
 def test_unknown_operator_holds_and_unknown_target_is_equal() -> None:

@@ -47,10 +47,11 @@ from tests.support.core.steps import error_of
 
 
 @pytest.mark.parametrize("page_keys", [2, 3, 1000])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 2, 4])
 def test_requests_match_the_model_even_if_their_responses_are_encoded_late(seed: int, page_keys: int) -> None:
     rng = random.Random(seed)
     store = random_store(rng)
+    compactions = 0  # between the evaluation of a request and its response
     with override_knobs({"range.page_keys": page_keys, "range.page_bytes": 50 * page_keys}):
         for _ in range(20):
             model = Model(store)
@@ -78,11 +79,13 @@ def test_requests_match_the_model_even_if_their_responses_are_encoded_late(seed:
                 if rng.random() < 0.4:
                     store.compact(store.revision)
                     store.purge(1000)
+                    compactions += 1
             assert (
                 b"".join(finish(encode_response(store, references, Counters())))
                 == expected.SerializeToString()
             )
             store.unpin(references.oldest_revision)
+    assert compactions
 
 
 def assert_delta(delta: Delta, model: Model) -> None:

@@ -38,13 +38,17 @@ def test_ranges_match_the_model(seed: int) -> None:
     store = random_store(rng, 20)
     model = Model(store)
     Disk(store)
+    responses = []
     for _ in range(60):
         request = random_range(rng, store)
-        expected = model.range(request).SerializeToString()
+        responses.append(model.range(request))
+        expected = responses[-1].SerializeToString()
         assert serve_range(store, request) == expected, request
         assert b"".join(finish(serve_range_in_pages(store, request))) == expected, request
         slices = serve_range_in_slices(store, request)
         assert b"".join(b"".join(part.kvs) + part.count_and_more for part in slices) == expected, request
+    assert any(response.more for response in responses)
+    assert any(len(response.kvs) > 3 for response in responses), "no range has had several pages"
 
 
 def test_cost_of_a_limited_range_is_independent_of_its_keys() -> None:

@@ -11,6 +11,8 @@ import pytest
 import trio
 
 from tercet import Client, Conflict, LeaseLost, LockHandle
+from tercet.core.remote.keys import Address, Tenure, end_of, row_value
+from tercet.net.client.rpc.values import Delete, Put
 from tercet.net.common.tasks import in_background
 
 from tests.support.net.client.remote import Worker
@@ -251,15 +253,16 @@ def test_exit_removes_only_its_own_row(lost: str, has_successor: bool) -> None:
     sweep_cluster(script, steps_min=2)
 
 
+async def serve_without_a_key(db: Client) -> None:
+    async with db.serve(Worker("process"), ttl=TTL):
+        await trio.sleep_forever()
+
+
 @pytest.mark.parametrize("deletes_again", [False, True])
 def test_instance_without_a_key_registers_again_once(deletes_again: bool) -> None:
-    async def serve(db: Client) -> None:
-        async with db.serve(Worker("process"), ttl=TTL):
-            await trio.sleep_forever()
-
     async def script(env: SweepEnv) -> None:
         delete_rows = partial(env.db.delete, prefix=ROWS)
-        env.start("client", serve)
+        env.start("client", serve_without_a_key)
         await env.sim.sleep(SETTLE_SECONDS)
         [key] = await env.db.served(Worker)
         async with env.disturbing(
@@ -276,3 +279,21 @@ def test_instance_without_a_key_registers_again_once(deletes_again: bool) -> Non
         assert await env.db.at(key).call(Worker.whose) == "process"
 
     sweep_cluster(script, steps_min=2)
+
+
+def test_instance_without_a_key_does_not_displace_the_next_process_with_its_name() -> None:
+    async def script(env: SweepEnv) -> None:
+        env.start("client", serve_without_a_key)
+        await env.sim.sleep(SETTLE_SECONDS)
+        [key] = await env.db.served(Worker)
+        successor = Address("Worker", key, endpoint=1, instance=1).row()
+        lease = await env.rpc.lease_grant(TTL)
+        writes = [Delete(ROWS.encode(), successor), Delete(successor + b"\0", end_of(ROWS.encode()))]
+        async with env.disturbing(lose_response_during(), ["client send"]):
+            await env.rpc.txn(success=[*writes, Put(successor, row_value(Tenure.PROCESS, "next"), lease.id)])
+            await env.sim.sleep(0.3)
+        await env.sim.sleep(SETTLE_SECONDS)
+        assert len(await env.db.range(prefix=ROWS)) == 1
+        assert await env.db.get(successor) is not None
+
+    sweep_cluster(script, steps_min=1)

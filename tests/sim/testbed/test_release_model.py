@@ -475,8 +475,8 @@ def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("seed", "examples", "steps", "wanted"),
     [
-        (1, 2, 3, []),
-        nightly(2, 5, 10, []),
+        (2, 2, 3, ["an import", "a canary"]),
+        nightly(3, 5, 10, ["an import", "a compatible release", "a conversion", "a rollback"]),
     ],
 )
 def test_cluster_equals_the_model_through_releases_rollbacks_and_faults(

@@ -100,3 +100,10 @@ async def test_generator_with_items_of_another_kind_does_not_start(site: Site) -
         with pytest.raises(tercet.Unavailable, match="cannot take it"):
             await read_all(site.caller, "s", release(Enum("LEVEL", {"LOW": 1})).generate)
     assert shop.runs == []
+
+
+@on_site("trio")
+async def test_result_of_another_kind_is_not_read_even_if_it_could_be_decoded(site: Site) -> None:
+    async with site.callee.serve(release(int, 1)(), "s"):
+        with pytest.raises(tercet.OutcomeUnknown, match="has run, but"):
+            await site.caller.at("s").call(release(Enum("LEVEL", {"LOW": 1})).give)
