@@ -62,6 +62,5 @@ def search_model(
     with _independent_examples():
         run_state_machine_as_test(create_and_record, settings=limits)  # type: ignore[no-untyped-call]
     counts = Counter(state for reached in runs for state in reached)
-    print("COUNTS", counts)
     rare = {state: counts[state] for state in wanted if counts[state] < runs_min}
     assert not rare, f"fewer than {runs_min} of {len(runs)} runs have reached these states: {rare}"
