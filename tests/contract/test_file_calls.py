@@ -213,7 +213,7 @@ class FileCalls(RuleBasedStateMachine):
 ERRORS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENAMETOOLONG", "EINVAL", "EBADF")
 
 
-@pytest.mark.parametrize(("seed", "examples"), [(1, 10), costly(3, 60)])
+@pytest.mark.parametrize(("seed", "examples"), [(1, 10), costly(2, 60)])
 def test_simulated_calls_have_the_results_of_real_ones(seed: int, examples: int) -> None:
     # Shrinking would take minutes, and a failure names its call.
     search_model(FileCalls, ERRORS, seed=seed, examples=examples, steps=50, phases=[Phase.generate])

@@ -298,6 +298,7 @@ class _AnyioCancellation(RepeatedCancellation):
         _INNERMOST_CANCELLATION.set(self)
 
     def start(self) -> None:
+        """Cancel the scope. AnyIO then repeats the cancellation, and respects shields."""
         if self.has_cancelled or self._is_stopped or self._task.done():
             return
         self.has_cancelled = True

@@ -35,7 +35,8 @@ class ClientBase:
         """Let Python's messages name the public class: "coroutine 'Client.put' was never awaited"."""
         if cls.__module__.startswith(f"{__package__}."):
             for method in filter(isfunction, vars(cls).values()):
-                method.__module__, method.__qualname__ = __package__, f"Client.{method.__name__}"
+                method.__module__ = __package__
+                method.__qualname__ = f"Client.{method.__name__}"
 
     def __init__(
         self, client: RpcClient, auto_sync_interval: float | None = None, *,

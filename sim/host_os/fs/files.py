@@ -594,6 +594,7 @@ def truncate(path: Any, length: int) -> None:
         return
     system_call()
     with filename_in_errors(path):
+        decode_path(path)  # Python rejects an invalid path before Linux sees the length
         if operator.index(length) < 0:
             raise os_error(errno.EINVAL)
         file_system = current_file_system()
