@@ -23,6 +23,8 @@ SETS: Final = ("set", "frozenset")
 _DEPTH_MAX: Final = 150
 #: The alternatives of a union that have the same tag, or none. A value is tried against each of them.
 _SIMILAR_ALTERNATIVES_MAX: Final = 9
+#: An alias of a union may be an alternative of another one.
+_UNION_LEVELS_MAX: Final = 8
 
 _cached_shape: Final = lru_cache(4096)(shape_of)
 
@@ -116,16 +118,20 @@ def read_description(encoded: bytes) -> Description:
     return description
 
 
-def check_traversable(shape: Shape, depth: int = 0, enclosing_records: int = 0) -> None:
+def check_traversable(
+    shape: Shape, depth: int = 0, enclosing_records: int = 0, union_levels: int = 0
+) -> None:
     """Raise ``ValueError`` for a shape that no type has, and on which a traversal would fail or be slow."""
     if depth > _DEPTH_MAX:
         raise ValueError(f"a type has more than {_DEPTH_MAX} levels")
     if not 0 <= shape.levels <= enclosing_records:
         raise ValueError(f"a recursive type refers to level {shape.levels} of {enclosing_records}")
-    if shape.kind == UNION:
-        tags = Counter(part.tag for part in shape.parts.values())
-        is_nested = any(part.kind == UNION for part in shape.parts.values())
-        if is_nested or max(tags.values(), default=0) > _SIMILAR_ALTERNATIVES_MAX:
-            raise ValueError("a union has alternatives that cannot be told apart")
+    union_levels = union_levels + 1 if shape.kind == UNION else 0
+    if union_levels > _UNION_LEVELS_MAX:
+        raise ValueError(f"a union has more than {_UNION_LEVELS_MAX} levels")
     for part in shape.parts.values():
-        check_traversable(part, depth + 1, enclosing_records + shape.is_record)
+        check_traversable(part, depth + 1, enclosing_records + shape.is_record, union_levels)
+    if shape.kind == UNION:
+        tags = Counter(part.tag for part in shape.alternatives())
+        if max(tags.values(), default=0) > _SIMILAR_ALTERNATIVES_MAX:
+            raise ValueError("a union has alternatives that cannot be told apart")

@@ -1,4 +1,6 @@
-"""Evaluate the annotations whose types are needed: those of fields, and of commands and queries.
+"""Evaluate the annotations whose types are needed: those of fields, and of declared methods.
+
+The results have no ``type`` aliases.
 
 Any other annotation may name a type that exists only for type checkers. From Python 3.14 on, reading
 annotations evaluates them (PEP 649), and ``FORWARDREF`` keeps an undefined name from raising ``NameError``.
@@ -14,6 +16,8 @@ from typing import (
     Any,
     get_type_hints,
 )
+
+from .aliases import without_aliases
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
@@ -46,7 +50,7 @@ def attribute_type(cls: type, name: str) -> Any:
     module_names = getattr(sys.modules.get(owner.__module__), "__dict__", {})
     # As in ``get_type_hints``, the module's names take precedence, so that ``date: date = ...`` works.
     names = module_names | {parameter.__name__: parameter for parameter in _declared_parameters(owner)}
-    return get_type_hints(holder, dict(vars(owner)), names, include_extras=True)[name]
+    return without_aliases(get_type_hints(holder, dict(vars(owner)), names, include_extras=True)[name])
 
 
 def method_types(function: Callable[..., Any], *, include_extras: bool = False) -> dict[str, Any]:
@@ -60,7 +64,8 @@ def method_types(function: Callable[..., Any], *, include_extras: bool = False) 
         __type_params__=_declared_parameters(function),
         __wrapped__=function,  # provides the global names
     )
-    return get_type_hints(holder, include_extras=include_extras)
+    hints = get_type_hints(holder, include_extras=include_extras)
+    return {name: without_aliases(kind) for name, kind in hints.items()}
 
 
 def _declared_parameters(owner: object) -> tuple[Any, ...]:

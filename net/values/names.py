@@ -152,8 +152,7 @@ def _meanings(shape: Shape) -> list[str]:
     if shape.is_recursive_reference:
         return [f"enclosing record {shape.levels}"]
     if shape.kind != "enum":
-        kind, _, _constraints = shape.kind.partition("(")  # a client of 0.2 describes those too
-        return [_MEANINGS.get(kind, kind)]
+        return [_MEANINGS.get(shape.kind, shape.kind)]
     if shape.flag_bits:
         return ["flag"]
     if shape.members:

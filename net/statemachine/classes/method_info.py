@@ -6,7 +6,7 @@ from typing import Final
 
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from ...values.shape import UNION, Shape
+from ...values.shape import Shape
 from .definition import Function
 
 #: The kinds of shapes whose JSON is a string.
@@ -21,7 +21,7 @@ def describe_method(method: Function) -> rpc.MethodInfo:
         name=method.name, signature=method.signature, query=method.is_query, description=method.description
     )
     for name, shape in method.types.description.values.items():
-        alternatives = list(shape.parts.values()) if shape.kind == UNION else [shape]
+        alternatives = shape.alternatives()
         values = [alternative for alternative in alternatives if alternative.kind != "none"]
         info.parameters.add(
             name=name,

@@ -143,8 +143,11 @@ def test_recursive_types_must_refer_to_the_same_record() -> None:
     assert misreading("value", Shape("recursive", levels=1), Shape("recursive", levels=2))
 
 
-def test_constraint_in_the_result_of_a_client_of_0_2_is_not_compared() -> None:
-    assert not misreading("value", Shape("list"), Shape("list(max_length=3)"))
+def test_union_that_an_alias_nests_in_another_has_the_same_alternatives() -> None:
+    nested = Shape("union", {"0": Shape("union", {"0": Shape("int"), "1": Shape("str")}), "1": Shape("none")})
+    flat = Shape("union", {"0": Shape("int"), "1": Shape("none"), "2": Shape("str")})
+    assert not misreading("value", nested, flat) and not misreading("value", flat, nested)
+    assert misreading("value", nested, Shape("bytes"))
 
 
 def parameters(**former_names: str) -> dict[str, Shape]:

@@ -69,7 +69,7 @@ INVALID = {
     "deep": described(nested(160)),
     "reference": described(Shape("recursive", levels=1)),
     "wide union": described(Shape(UNION, {str(number): ANY for number in range(10)})),
-    "nested union": described(Shape(UNION, {"0": Shape(UNION, {"0": ANY})})),
+    "nested union": described(Shape(UNION, dict.fromkeys("01234", Shape(UNION, {"0": ANY, "1": ANY})))),
 }
 
 
