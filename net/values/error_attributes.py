@@ -62,7 +62,7 @@ def describe_attributes(error: BaseException) -> dict[str, Shape]:
         TypeError: A caller with the same class would get another value.
     """
     error_class: type = type(error)
-    declared = _declared_types(error_class)
+    declared = declared_types(error_class)
     shapes = dict.fromkeys(declared, ANY)
     for name, value in attributes_of(error).items():
         kind = declared.get(name, _UNDECLARED)
@@ -91,7 +91,7 @@ def read_attributes(
     Raises:
         ValueError: An attribute would be misread.
     """
-    declared = _declared_types(error_class)
+    declared = declared_types(error_class)
     if not is_base:  # the ``__init__`` of a base class may have any other parameters
         sent_names = [name for name in shapes if name in values or name in declared]
         _check("the error", _record_of(sent_names), _record_of(list(declared)))
@@ -128,7 +128,7 @@ def _record_of(names: list[str]) -> Shape:
 
 
 @lru_cache(1024)
-def _declared_types(error_class: type) -> dict[str, _Declared]:
+def declared_types(error_class: type) -> dict[str, _Declared]:
     """Return the annotated names of an error class, except those whose type is undefined or unsupported."""
     annotations: dict[str, Any] = {}
     with suppress(NameError):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from math import nan
 from typing import Any
+from uuid import UUID
 
 import attrs
 import msgspec
@@ -128,3 +131,41 @@ def test_outcome_of_an_earlier_build_has_no_types() -> None:
     del sent["types"]
     assert vars(receive(msgspec.json.encode(sent).decode(), own)) == {"reason": REASON.FRAUD, "count": 1}
     assert receive(msgspec.json.encode(sent).decode(), declined(reason=str)).reason == REASON.FRAUD.value
+
+
+class Cause(Enum):
+    EXPIRED = 1
+
+
+@dataclass
+class Card:
+    limit: Decimal
+
+
+@pytest.mark.parametrize("value", [
+    Cause.EXPIRED, Decimal("1.10"), UUID(int=7), b"abc", datetime(2030, 1, 2, tzinfo=UTC), timedelta(3), 1.5,
+    ("a", 1), {"causes": [{Cause.EXPIRED}, None]}, Card(Decimal(5)), [Card(Decimal(5))],
+], ids=repr)  # fmt: skip
+def test_args_keep_their_types(value: Any) -> None:
+    kind = declined(card=Card)
+    assert repr(receive(kind("text", value), kind).args) == repr(("text", value))
+
+
+@pytest.mark.parametrize("value", [Card(Decimal(5)), nan, {7: 1}], ids=repr)
+def test_arg_that_would_change_is_a_bug(value: Any) -> None:
+    with pytest.raises(TypeError, match=r"args\[0\]"):
+        encode_rejection(declined()(value))
+
+
+def test_caller_that_lacks_the_type_of_an_arg_gets_the_class_and_the_message() -> None:
+    own = declined()
+    without_enum = encode_rejection(own(Cause.EXPIRED)).replace('"Cause"', '"Unknown"')
+    for sent in (declined(card=Card)(Card(Decimal(5))), without_enum):
+        error = receive(sent, own)
+        assert (type(error), error.args) == (own, ("declined",))
+
+
+@pytest.mark.parametrize("kind", [declined(), declined(cause=Cause)])
+def test_arg_that_the_caller_would_misread_gives_a_plain_rejection(kind: Any) -> None:
+    renamed = encode_rejection(kind(Cause.EXPIRED)).replace("EXPIRED", "STOLEN")
+    assert type(receive(renamed, kind)) is tercet.Rejected
