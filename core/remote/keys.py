@@ -15,6 +15,8 @@ SERVED_PREFIX: Final = b"tercet/serve/"
 #: The longest key, in bytes of UTF-8. A NUL counts twice. So each key fits in a presence table.
 KEY_BYTES_MAX: Final = 198
 
+#: The description of a class follows the name of the process, as a part of which version 0.3 shows it.
+_CLASS_START: Final = b'[["'
 _ROW: Final = re.compile(
     rb"tercet/serve/([^/]+)/((?:[^/%]|%2[5F])+)/([0-9a-f]{16})-(0|[1-9a-f][0-9a-f]{0,14})"
 )
@@ -74,15 +76,28 @@ def address_of(row: bytes) -> Address | None:
         return None
 
 
-def row_value(tenure: Tenure, process: str) -> bytes:
-    """Return the value of a row. ``process`` names the serving process for an operator."""
-    return f"{tenure} {process}".encode(errors="replace")
+def row_value(tenure: Tenure, process: str, served_class: bytes = b"") -> bytes:
+    """Return the value of a row.
+
+    Args:
+        process: Names the serving process for an operator.
+        served_class: Describes the instance's class, as nested JSON arrays; b"": it is unknown.
+    """
+    holder = f"{tenure} {process}".encode(errors="replace")
+    return holder + b" " + served_class if served_class else holder
 
 
 def read_value(value: bytes) -> tuple[str, str]:
     """Return the tenure and the process in the value of a row."""
-    tenure, _, process = value.decode(errors="replace").partition(" ")
+    holder, _, _ = value.partition(b" " + _CLASS_START)
+    tenure, _, process = holder.decode(errors="replace").partition(" ")
     return tenure, process
+
+
+def read_class(value: bytes) -> bytes:
+    """Return the ``served_class`` in the value of a row."""
+    _, separator, rest = value.partition(b" " + _CLASS_START)
+    return _CLASS_START + rest if separator else b""
 
 
 def check_key(key: object) -> None:

@@ -15,7 +15,7 @@ from typing import TypeGuard
 from tercet.net.common.user_files import read_source
 from tercet.net.common.user_input import displayable
 from tercet.net.statemachine.base import StateMachine
-from tercet.net.statemachine.classes.definition import Definition, definition_of
+from tercet.net.statemachine.classes.definition import Definition, definition_for_member
 
 
 def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
@@ -27,7 +27,7 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
         if not source or not name.isidentifier():
             raise ValueError(f"{flag}: expected FILE.py:CLASS or package.module:CLASS")
         try:
-            definition = definition_of(_class_in(_import_source(source), name))
+            definition = definition_for_member(_class_in(_import_source(source), name))
         except (Exception, SystemExit) as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
             raise ValueError(f"{flag}: {text}") from problem

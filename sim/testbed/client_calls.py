@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from inspect import isclass, iscoroutinefunction, isfunction
+from inspect import isclass, iscoroutinefunction
+from types import FunctionType
 from typing import Any, Final
 
 import trio
@@ -49,7 +50,7 @@ _BRIDGED_TASK: ContextVar[tuple[ObjectId, ...]] = ContextVar("bridged task", def
 
 def format_value(value: object, limit: int = VALUE_CHARACTERS_MAX) -> str:
     """Return the first ``limit`` characters of a value's repr, without memory addresses."""
-    text = value.__name__ if isfunction(value) or isclass(value) else _text_of(value, repr)
+    text = value.__name__ if type(value) is FunctionType or isclass(value) else _text_of(value, repr)
     start = readable(text[:limit])
     return start if len(text) <= limit else f"{start}..."
 

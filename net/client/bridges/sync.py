@@ -137,8 +137,8 @@ class SyncClient:
 
         Args:
             timeout: The seconds, > 0, after which ``call`` cancels the remote task, waits for its end, and
-                raises ``TimeoutError``. The method may have had effects. None: no limit. For the items of a
-                stream, use ``next(timeout)``.
+                raises ``TimeoutError``. The method may have had effects. For a ``stream``, it limits the
+                entry and each wait for an item, and a late item leaves the stream open. None: no limit.
         """
         from ..remote.target import TimedTarget  # lazy: most programs make no call
 

@@ -24,10 +24,11 @@ from tercet.net.values.arguments import (
     encode_arguments,
     json_decoder_for,
 )
-from tercet.net.values.call_types import reduced
+from tercet.net.values.call_types import CallTypes, reduced
 from tercet.net.values.codec import to_json
 from tercet.net.values.names import misreading
 from tercet.net.values.parts import has_non_finite
+from tercet.net.values.passed_on import FILLED, types_to_describe
 from tercet.net.values.shape import Shape
 from tercet.net.values.unknown_attributes import without_unknown_attributes
 
@@ -85,14 +86,18 @@ async def call_machine(
     if isinstance(method, Method):
         # The cluster compares the calls with one idempotency key, so their encoding must be stable.
         arguments = encode_arguments(method.function, args, named, sort_sets=is_keyed)
-        send = partial(_send_typed, client, method, arguments, options)
+        targets = _targets_of(method.owner, method.name)
+        if FILLED.get() is not None and not method.is_query:
+            types = definition_of(method.owner).methods[method.name].types
+            targets = _with_types(targets[0], types_to_describe(types, args, named))
+        send = partial(_send_typed, client, method, targets, arguments, options)
     else:
         send = partial(_send_by_name, client, method, args, named, options, is_keyed=is_keyed)
     try:
         outcome = await (send() if held is None else held.fenced_call(send))
         needs_types = not isinstance(outcome, str) and outcome.cause == rpc.CallFailure.TYPES_NEEDED
         if needs_types and isinstance(method, Method):
-            target, _ = _targets_of(method.owner, method.name)
+            target, _ = targets
             client.commands.described_until[target] = client.world.clock.monotonic() + _DESCRIBED_SECONDS
             outcome = await (send() if held is None else held.fenced_call(send))
     except RpcRejected as error:
@@ -119,10 +124,14 @@ async def call_machine(
 
 
 def _send_typed(
-    client: RpcClient, method: Method[..., Any], arguments: str, options: rpc.CallRequest | None
+    client: RpcClient,
+    method: Method[..., Any],
+    targets: tuple[Target, Target],
+    arguments: str,
+    options: rpc.CallRequest | None,
 ) -> Awaitable[str | rpc.CallFailure]:
     """Return the call with JSON ``arguments``, which gives JSON or a failure."""
-    target, described_target = _targets_of(method.owner, method.name)
+    target, described_target = targets
     described_until = client.commands.described_until
     if described_until and target in described_until:
         if client.world.clock.monotonic() < described_until[target]:
@@ -139,8 +148,12 @@ def _targets_of(machine: Any, method: str) -> tuple[Target, Target]:
     """Return a method with only the digest of its types, and also with their description."""
     definition = definition_of(machine)
     converted_at = last_version(definition.conversions_of.get(method, ()))
-    types = definition.methods[method].types
-    target = Target(definition.name, method, definition.schema.version, converted_at, types.digest)
+    target = Target(definition.name, method, definition.schema.version, converted_at)
+    return _with_types(target, definition.methods[method].types)
+
+
+def _with_types(target: Target, types: CallTypes) -> tuple[Target, Target]:
+    target = target._replace(types_digest=types.digest)
     return target, target._replace(types=types.encoded)
 
 

@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ...statemachine.declare import FieldOptions, Presence
-from .method import service_of
+from .method import DECORATED_CLASSES, declaring_class
 
 
 def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str = "") -> Any:
@@ -24,8 +27,10 @@ def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str
     ``tercet/serve/``.
 
     Args:
-        kind: The class whose instances are served, or the name of the class that declares its remote methods.
-            A name avoids a circular import. Nothing can check it, and a wrong one leaves the table empty.
+        kind: The class that declares the remote methods. The table includes the instances of its subclasses.
+            Pass its name to avoid a circular import. A member then checks the name when it starts: it raises
+            ``TypeError`` if its process has imported classes with remote methods, but not this one. If it has
+            imported none, it cannot check the name, and logs a warning to ``tercet.remote``.
         on_change: The name of a command that takes a key. It runs like a timer after that key has come, gone,
             or got another token. One run may cover several changes, so the command must read the table.
             None: no command runs.
@@ -67,12 +72,36 @@ def presence(kind: type | str, /, *, on_change: str | None = None, formerly: str
         assert "a1" in fleet.last_seen
 
     Raises:
-        TypeError: ``kind`` has no remote method, or is no name of a class. The class statement raises it too,
-            if the field has another type, or if ``on_change`` names no command that takes one ``str``.
+        TypeError: ``kind`` declares no remote method, or is no name of a class. The class statement raises it
+            too, if the field has another type, or if ``on_change`` names no command that takes one ``str``.
     """
     if isinstance(kind, str) and not kind.isidentifier():
         raise TypeError(f"presence needs a class or its plain name, as in 'Session', got {kind!r:.100}")
     if on_change is not None and not isinstance(on_change, str):
         raise TypeError(f"on_change must be the name of a command, as in 'refresh', got {on_change!r:.100}")
-    service = kind if isinstance(kind, str) else service_of(kind)
-    return FieldOptions(formerly, default=..., presence=Presence(service, on_change))
+    if isinstance(kind, str):
+        return FieldOptions(formerly, ..., Presence(kind, on_change, partial(_check_name, kind)))
+    declaring = declaring_class(kind)
+    if declaring is not kind:
+        raise TypeError(
+            f"presence({kind.__name__}) would list every {declaring.__name__}, because that class declares"
+            f" the remote methods: pass {declaring.__name__}, or move the declarations into {kind.__name__}"
+        )
+    return FieldOptions(formerly, ..., Presence(kind.__name__, on_change))
+
+
+def _check_name(service: str, field: str) -> None:
+    """Raise ``TypeError`` if this process shows that no instance has the name that ``field`` follows."""
+    services = set()
+    for kind in list(DECORATED_CLASSES):
+        with suppress(TypeError):  # it cannot be served
+            services.add(declaring_class(kind).__name__)
+    if service in services:
+        return
+    text = (
+        f"{field} has presence({service!r}), but this program has no class of that name that declares remote"
+        " methods: correct the name, or import the class before the member starts"
+    )
+    if services:
+        raise TypeError(text)
+    logging.getLogger("tercet.remote").warning("%s", text)  # only other programs may have such classes

@@ -1,43 +1,40 @@
 """How the arguments, results and items of a remote method cross between processes.
 
 They are msgpack, and follow the rules of commands: the sender makes one round trip, and the callee compares
-both signatures with ``names.misreading`` before the method runs. Equal digests skip that comparison.
+both signatures (``values.signatures``) before the method runs. Equal digests skip that comparison.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from inspect import Parameter
-from typing import Any, Final, NamedTuple, get_args
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
-from msgspec.structs import replace
 
 from tercet.core.remote.frames import VALUE_BYTES_MAX
 
-from ...values import hints
-from ...values.call_types import (
-    DESCRIPTION_BYTES_MAX,
-    CallTypes,
-    Description,
-    read_description,
-    shape_with_defaults,
-)
+from ...statemachine.classes.definition import versions_of
+from ...statemachine.classes.value_versions import Versions, conversion_problem
+from ...values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, read_description
 from ...values.codec import Codec, encode, preserve_offsets
+from ...values.filled_attributes import Filled
+from ...values.methods import DeclaredMethod, MethodTypes
 from ...values.models import create_decoder, model_as_given
-from ...values.names import misreading, places
+from ...values.names import places
 from ...values.parts import fill_defaults
+from ...values.passed_on import FILLED
 from ...values.round_trip import check_round_trip
-from ...values.shape import Shape, as_plain, encode_default, shape_of
-from ...values.type_rules import check_resolved, has_class_defaults, has_times, has_untyped_part
+from ...values.shape import as_plain
+from ...values.signatures import Mismatch, OtherCaller, compare, remove_unknown_defaults, with_receiving_names
+from ...values.type_rules import has_class_defaults, has_times, has_untyped_part
 from ...values.unknown_attributes import (
-    Typed,
-    remove_attributes,
-    unknown_attributes,
     without_unknown_attributes,
 )
+from ..holding.handle import LockHandle
+from .served_class import ServedClass
 
 #: What msgspec raises for a value that it cannot encode or decode.
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
@@ -48,10 +45,6 @@ _split_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-class Mismatch(ValueError):
-    """The callee cannot take a call. The message says why."""
-
-
 class Declaration(msgspec.Struct, frozen=True, array_like=True):
     """What a caller tells a callee about a method, once for each circuit."""
 
@@ -59,13 +52,15 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True):
     is_stream: bool
     digest: int
     description: bytes
+    # A process of version 0.3 sends neither of these.
+    called_class: ServedClass | None = None
+    versions: Versions | None = None
 
 
 class _ValueCodec:
     """Encodes the values of one parameter or result. ``name`` names them in messages."""
 
     def __init__(self, annotation: Any, name: str, *, is_argument: bool) -> None:
-        check_resolved(annotation, name)
         self.name = name
         #: A value of exactly this type needs no check; None if there is no such type.
         self.exact_type = annotation if annotation in _EXACT_TYPES else None
@@ -103,57 +98,24 @@ class _ValueCodec:
         return data
 
 
-class OtherCaller(NamedTuple):
-    """A caller whose types differ from those of the callee."""
-
-    parameters: Mapping[str, Shape]
-    #: Why the caller cannot read any result; "" if it can.
-    result_problem: str
-
-
-def parameters_of(function: Callable[..., Any]) -> tuple[bool, list[Parameter]]:
-    """Return whether a method takes ``held``, and the parameters of a caller. Raises ``TypeError``."""
-    parameters = list(hints.signature(function).parameters.values())[1:]
-    takes_held = bool(parameters) and parameters[0].name == "held"
-    if takes_held:
-        del parameters[0]
-    for parameter in parameters:
-        if parameter.name == "held":
-            raise TypeError(f"{function.__qualname__}: `held` must be the first parameter after `self`")
-        if parameter.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-            raise TypeError(
-                f"{function.__qualname__}: the parameter {parameter} is not supported: name each argument"
-            )
-    return takes_held, parameters
-
-
 class Signature:
-    """The types of a remote method. Raises ``TypeError`` if one cannot be resolved or sent.
+    """The types of a remote method. Raises ``TypeError`` if one cannot be resolved or sent."""
 
-    Args:
-        name: That of the attribute.
-        label: Names the method in messages.
-
-    Attributes:
-        declaration: The encoded ``Declaration``.
-    """
-
-    def __init__(self, function: Callable[..., Any], name: str, label: str) -> None:
-        _, parameters = parameters_of(function)
-        is_stream = inspect.isasyncgenfunction(function)
+    def __init__(self, method: DeclaredMethod, *, is_stream: bool) -> None:
+        parameters = method.parameters
+        label = repr(method)
+        self._name = method.name
         self._label = label
         self._is_stream = is_stream
         self._bind = inspect.Signature(parameters).bind
         self._names = [parameter.name for parameter in parameters]
         self._positional_count = sum(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in parameters)
         try:
-            types = hints.method_types(function, include_extras=True)
-            result_type = types.get("return", Any)
-            if is_stream:
-                result_type, *_ = get_args(result_type) or (Any,)
+            declared = MethodTypes(method)
+            result_type = _item_type(declared.result) if is_stream else declared.result
             self._arguments = {
-                name: _ValueCodec(types.get(name, Any), f"the argument {name} of {label}", is_argument=True)
-                for name in self._names
+                name: _ValueCodec(kind, f"the argument {name} of {label}", is_argument=True)
+                for name, kind in declared.parameters.items()
             }
             what = f"an item of {label}" if is_stream else f"the result of {label}"
             self._result = _ValueCodec(result_type, what, is_argument=False)
@@ -162,15 +124,28 @@ class Signature:
             raise TypeError(f"{label}: {text}") from None
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{label} has a type that cannot be sent: {problem}") from None
+        if not _allows_handle(declared.hints.get("held", Any)):
+            raise TypeError(
+                f"{label}: Tercet passes `held`, so declare it as tercet.LockHandle, or rename it"
+            )
         self._decode_result = create_decoder(msgspec.msgpack.Decoder, result_type)
         self._decode_items = create_decoder(msgspec.msgpack.Decoder, list[result_type])  # type: ignore[valid-type]
-        shapes = {each.name: _shape_of_parameter(each, types.get(each.name, Any)) for each in parameters}
-        self._types = CallTypes(shapes, shape_of(result_type))
-        self.declaration = encode(Declaration(name, is_stream, self._types.digest, self._types.encoded))
-        if len(self.declaration) > VALUE_BYTES_MAX:
-            raise TypeError(f"the description of the types of {label} exceeds {VALUE_BYTES_MAX:,} bytes")
+        self._versions = versions_of([*declared.parameters.values(), result_type])
+        self.types = declared.describe(result_type)
 
     # At the caller.
+
+    def declare(self, types: CallTypes, called_class: ServedClass) -> bytes:
+        """Return the encoded ``Declaration``. Raises ``TypeError`` if it is too large."""
+        declaration = Declaration(
+            self._name, self._is_stream, types.digest, types.encoded, called_class, self._versions
+        )
+        data = encode(declaration)
+        if len(data) > VALUE_BYTES_MAX:
+            raise TypeError(
+                f"the description of the types of {self._label} exceeds {VALUE_BYTES_MAX:,} bytes"
+            )
+        return data
 
     def encode_arguments(self, args: Sequence[Any], named: Mapping[str, Any]) -> bytes:
         """Return the arguments by name. Raises ``TypeError``, or ``ValueError`` if they are too large."""
@@ -198,7 +173,7 @@ class Signature:
         try:
             return self._decode_result(data)
         except msgspec.ValidationError:
-            known = without_unknown_attributes(as_plain(bytes(data)), self._types.description.result)
+            known = without_unknown_attributes(as_plain(bytes(data)), self.types.description.result)
         return self._decode_result(encode(known))
 
     def decode_items(self, count: int, data: bytes, into: Any) -> None:
@@ -212,63 +187,56 @@ class Signature:
 
     # At the callee.
 
-    def compare(self, caller: Declaration) -> OtherCaller | None:
+    def compare(self, caller: Declaration, served: ServedClass) -> OtherCaller | None:
         """Return how a caller differs; None if it does not. Raises ``Mismatch`` if no call of it is safe."""
+        if caller.called_class is not None and not served.is_a(caller.called_class):
+            raise Mismatch(f"its class is {served}, and not {caller.called_class}")
         if caller.is_stream != self._is_stream:
             raise Mismatch(f"it is {'a' if self._is_stream else 'no'} generator there")
-        if caller.digest == self._types.digest:
+        if caller.versions is not None and (problem := conversion_problem(caller.versions, self._versions)):
+            raise Mismatch(problem)
+        if caller.digest == self.types.digest:
             return None
-        if len(caller.description) > DESCRIPTION_BYTES_MAX + len(self._types.encoded):
+        if len(caller.description) > DESCRIPTION_BYTES_MAX + len(self.types.encoded):
             raise Mismatch(f"the description of the caller's types has {len(caller.description):,} bytes")
+        own = self.types.description
         try:
-            return self._compare(read_description(caller.description))
+            description = read_description(caller.description)
+            other = compare(description, own)
         except ValueError as problem:
             raise Mismatch(str(problem)) from None
-
-    def _compare(self, caller: Description) -> OtherCaller:
-        own = self._types.description
-        for name, shape in own.values.items():
-            if name not in caller.values and not shape.is_optional:
-                raise ValueError(f"the caller lacks the parameter {name}: give a new parameter a default")
-            if name in caller.values:
-                _raise_if(misreading(f"the argument {name}", caller.values[name], shape))
-        problem = misreading("the result", own.result, caller.result)
         # A result of another kind altogether is reported after the call, like any that cannot be decoded.
-        if self._is_stream or any(places(own.result, caller.result)):
-            _raise_if(problem)
-        return OtherCaller(caller.values, problem)
+        if other.result_problem and (self._is_stream or any(places(own.result, description.result))):
+            raise Mismatch(other.result_problem)
+        return other
 
     def decode_arguments(self, data: bytes, caller: OtherCaller | None) -> dict[str, Any]:
-        """Return the arguments by name. This runs the validators of their types, and may raise anything."""
+        """In the task of a call: return the arguments by name, and set ``FILLED`` if the caller lacks a part.
+
+        This runs the validators of their types, and may raise anything.
+        """
         if caller is not None:
-            data = self._without_unknown_defaults(data, caller)
+            data = self._with_own_names(data, caller)
         codecs = self._arguments
         values: dict[str, Any] = _split_map(data)
         if values.keys() != codecs.keys():
             self._bind(**values)
         for name, raw in values.items():
             values[name] = codecs[name].decode_and_validate(raw)
+        if caller is not None and caller.lacked.missing:
+            FILLED.set(Filled(caller.lacked, list(values.values())))
+        elif FILLED.get() is not None:  # a method of another instance has begun this ``serve``
+            FILLED.set(None)
         return values
 
-    def _without_unknown_defaults(self, data: bytes, caller: OtherCaller) -> bytes:
-        """Remove the arguments and attributes that only the caller has. Each must have its default."""
-        own = self._types.description.values
-        values = as_plain(bytes(data))
-        sender = Typed(Shape("record", dict(caller.parameters)))
-        unknown = list(unknown_attributes("", values, sender, Typed(Shape("record", own))))
-        # If ``euros=10`` has become ``cents=500``, an argument that equals the old default must not vanish.
-        may_be_renamed = not own.keys() <= caller.parameters.keys()
-        for part in unknown:
-            is_parameter = part.record is values
-            if (is_parameter and may_be_renamed) or not part.has_default(as_plain):
-                what = "parameter" if is_parameter else "attribute"
-                raise Mismatch(
-                    f"it lacks the {what} {part.path.removeprefix('.')}, whose value would be lost"
-                )
-        if not unknown:
-            return data
-        remove_attributes(unknown)
-        return encode(values)
+    def _with_own_names(self, data: bytes, caller: OtherCaller) -> bytes:
+        """Return the arguments of another release as this one decodes them. Raises ``Mismatch``."""
+        sent = as_plain(bytes(data))
+        values = with_receiving_names(sent, caller.receiving_names)
+        if values is None:
+            raise Mismatch("an argument has both its present and its former name")
+        has_removed = remove_unknown_defaults(values, caller, self.types.description, as_plain)
+        return encode(values) if has_removed or values.keys() != sent.keys() else data
 
     def encode_result(self, value: Any) -> bytes:
         """Return a result or an item. Raises ``TypeError``, or ``ValueError`` if it is too large."""
@@ -279,25 +247,28 @@ class Signature:
 
 
 def read_declaration(data: bytes) -> Declaration:
-    """Decode a caller's ``Signature.declaration``. Raises ``Mismatch``."""
+    """Decode a caller's ``RemoteMethod.declaration``. Raises ``Mismatch``."""
     try:
         return msgspec.msgpack.decode(data, type=Declaration)
     except _CODEC_ERRORS as problem:
         raise Mismatch(f"the description of the method is invalid: {problem}") from None
 
 
-def _shape_of_parameter(parameter: Parameter, annotation: Any) -> Shape:
-    shape = shape_with_defaults(annotation)
-    if parameter.default is Parameter.empty:
-        return shape
-    with suppress(*_CODEC_ERRORS):
-        shape = replace(shape, default=encode_default(parameter.name, parameter.default))
-    return replace(shape, is_optional=True)
+def _item_type(annotation: Any) -> Any:
+    """Return ``T`` for the ``AsyncIterator[T]`` of a generator."""
+    if get_origin(annotation) is Annotated:
+        annotation, *_ = get_args(annotation)
+    item, *_ = get_args(annotation) or (Any,)
+    return item
 
 
-def _raise_if(problem: str) -> None:
-    if problem:
-        raise ValueError(problem)
+def _allows_handle(annotation: Any) -> bool:
+    """Return whether a ``LockHandle`` may fit an annotation."""
+    origin = get_origin(annotation)
+    if origin in (Annotated, Union, UnionType):
+        return any(map(_allows_handle, get_args(annotation)))
+    is_protocol = getattr(origin or annotation, "_is_protocol", False)
+    return annotation is Any or annotation in LockHandle.__mro__ or is_protocol
 
 
 def _too_large(subject: str, data: bytes) -> ValueError:

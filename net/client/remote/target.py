@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from types import TracebackType
 from typing import Any, NoReturn, ParamSpec, Self, TypeVar
 
@@ -13,6 +13,7 @@ from tercet.core.remote.caller import Call
 from tercet.core.remote.frames import Outcome
 
 from ...statemachine.declare import Method
+from ...values.passed_on import FILLED, types_to_describe
 from ..recipes.task_errors import describe_error
 from ..rpc.batches import BatchedIterator
 from .calls import AnyMethod, CallSender, outcome_label, raise_error_of
@@ -63,7 +64,7 @@ class Target:
 
         Raises:
             Unavailable: It has not started, and never will. The key has no instance that responds, that
-                process runs 10,000 calls, or it runs a release that cannot take this one.
+                process runs 10,000 calls, or the instance has a class or a release that cannot take this one.
             Rejected: The method has raised it, or the user lacks a permission.
             RemoteError: The method has raised anything else, and may have had effects.
             OutcomeUnknown: The contact was lost, the instance has ended, or the result cannot be read.
@@ -73,6 +74,7 @@ class Target:
         if type(method) is not RemoteMethod or method.is_stream:
             _raise_for_wrong_method(method)
         arguments = method.signature.encode_arguments(args, kwargs)
+        declaration = _declaration(method, args, kwargs)
         calls = self._calls()
         driver = calls.driver
         metrics = driver.metrics[method]
@@ -80,7 +82,7 @@ class Target:
         started_at = driver.now()
         label = "returned"
         try:
-            call = await calls.begin(self.key, method, arguments)
+            call = await calls.begin(self.key, method, declaration, arguments)
             if call.outcome is not Outcome.RETURNED:
                 raise_error_of(call, self.key, method)
             try:
@@ -110,11 +112,15 @@ class Target:
         """
         if type(method) is not RemoteMethod or not method.is_stream:
             _raise_for_wrong_method(method)
-        return Stream(self._calls, self.key, method, method.signature.encode_arguments(args, kwargs))
+        arguments = method.signature.encode_arguments(args, kwargs)
+        return self._stream(method, _declaration(method, args, kwargs), arguments)
+
+    def _stream(self, method: AnyMethod, declaration: bytes, arguments: bytes) -> Stream[Any]:
+        return Stream(self._calls, self.key, method, declaration, arguments)
 
 
 class TimedTarget(Target):
-    """A target of blocking code, whose calls raise ``TimeoutError`` after ``seconds``. It runs on Trio."""
+    """A target of blocking code, whose waits raise ``TimeoutError`` after ``seconds``. It runs on Trio."""
 
     def __init__(self, target: Target, seconds: float) -> None:
         super().__init__(target._calls, target.key)
@@ -128,6 +134,9 @@ class TimedTarget(Target):
         raise TimeoutError(
             f"{method} at {self.key!r} was cancelled after {self._seconds:g} s, and may have run"
         )
+
+    def _stream(self, method: AnyMethod, declaration: bytes, arguments: bytes) -> Stream[Any]:
+        return _TimedStream(self._calls, self.key, method, declaration, arguments, seconds=self._seconds)
 
 
 class Stream(BatchedIterator[R]):
@@ -151,12 +160,18 @@ class Stream(BatchedIterator[R]):
     """
 
     def __init__(
-        self, calls: Callable[[], CallSender], key: str, method: AnyMethod, arguments: bytes
+        self,
+        calls: Callable[[], CallSender],
+        key: str,
+        method: AnyMethod,
+        declaration: bytes,
+        arguments: bytes,
     ) -> None:
         super().__init__()
         self.key = key
         self.method = method
         self._get_calls = calls
+        self._declaration = declaration
         self._arguments: bytes | None = arguments  # None once it was entered
         self._calls: CallSender
         self._call: Call | None = None  # None outside its block
@@ -175,7 +190,7 @@ class Stream(BatchedIterator[R]):
         self._calls = self._get_calls()
         self._calls.driver.metrics[self.method].open_calls += 1
         try:
-            call = await self._calls.begin(self.key, self.method, arguments)
+            call = await self._calls.begin(self.key, self.method, self._declaration, arguments)
             if not call.has_started:
                 raise_error_of(call, self.key, self.method)
         except BaseException as error:
@@ -243,6 +258,32 @@ class Stream(BatchedIterator[R]):
             except Exception as error:
                 self._label = outcome_label(error)
                 raise
+
+
+class _TimedStream(Stream[R]):
+    """A stream of a ``TimedTarget``. Its entry and each wait for an item take at most ``seconds``."""
+
+    def __init__(self, *stream_arguments: Any, seconds: float) -> None:
+        super().__init__(*stream_arguments)
+        self._seconds = seconds
+
+    async def __aenter__(self) -> Self:
+        with self._get_calls().driver.client.world.clock.timeout(self._seconds):
+            return await super().__aenter__()
+        raise TimeoutError(f"{self} was cancelled after {self._seconds:g} s, and may have started")
+
+    async def _refill(self) -> None:
+        with self._get_calls().driver.client.world.clock.timeout(self._seconds):
+            while not self._batch:
+                await super()._refill()
+            return
+        raise TimeoutError(f"no item of {self} has arrived within {self._seconds:g} s")
+
+
+def _declaration(method: AnyMethod, args: Sequence[Any], named: Mapping[str, Any]) -> bytes:
+    if FILLED.get() is None:
+        return method.declaration
+    return method.declaration_with(types_to_describe(method.signature.types, args, named))
 
 
 def _unreadable(method: AnyMethod, key: str, problem: Exception) -> OutcomeUnknown:

@@ -6,9 +6,9 @@ These failures use up no idempotency key, because the same call may succeed afte
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -17,30 +17,20 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ...values.arguments import by_name
 from ...values.codec import Codec, to_json
-from ...values.filled_attributes import NOTHING_LACKED, Filled, Lacked
-from ...values.shape import Shape
+from ...values.filled_attributes import NOTHING_LACKED, Filled
+from ...values.signatures import (
+    RENAME_ADVICE,
+    LostValue,
+    OtherCaller,
+    remove_unknown_defaults,
+    with_receiving_names,
+)
 from ...values.unknown_attributes import (
-    Typed,
-    Unknown,
     default_as_json,
-    remove_attributes,
-    unknown_attributes,
 )
 from ..classes.definition import Definition, Function
-from ..declare import RENAME_ADVICE
 from ..errors import Failure
 from ..rows.layout import Rows, Write, is_scheduler_table
-
-_PATH_CHARACTERS_MAX: Final = 200  # in a message
-
-
-class OtherCaller(NamedTuple):
-    """A caller whose types differ from those of the active class."""
-
-    parameters: Mapping[str, Shape]  # in the caller's order, with the active class's names where it has them
-    active_names: Mapping[str, str]  # by the caller's name
-    lacked: Lacked
-
 
 #: It has no defaults. Its omissions may be deliberate, so it lacks no attribute.
 BY_NAME: Final = OtherCaller({}, {}, NOTHING_LACKED)
@@ -52,27 +42,22 @@ def for_active_class(name: str, function: Function, caller: OtherCaller, argumen
     Each argument reaches the parameter of its name. An unknown one that has the caller's default is removed,
     and so is such an attribute. May raise ``InvalidCall``.
     """
-    own = function.types.description.values
+    own = function.types.description
     try:
         sent = msgspec.json.decode(arguments or "[]")
         values = _with_active_names(function, caller, sent)
         if values is None:
             return arguments  # decoding explains why they are invalid
-        # The arguments are compared as a record, whose attributes are the parameters.
-        sender = Typed(Shape("record", dict(caller.parameters)))
-        unknown = list(unknown_attributes("", values, sender, Typed(Shape("record", own))))
-        may_be_renamed = not own.keys() <= caller.parameters.keys()
-        lost = next((part for part in unknown if _is_lost(part, values, may_be_renamed)), None)
+        is_as_sent = values == sent or (
+            isinstance(sent, list) and list(values) == function.parameters[: len(values)]
+        )
+        has_removed = remove_unknown_defaults(values, caller, own, default_as_json)
+    except LostValue as lost:
+        return _failure_for(name, function, caller, lost, values)
     except (msgspec.DecodeError, ValueError, TypeError, LookupError, RecursionError) as problem:
         function.decode_arguments(arguments)
         return Failure(Status.INVALID_ARGUMENT, f"{name}: its attributes cannot be checked: {problem!s:.200}")
-    if lost is not None:
-        return _failure_for(name, function, caller, lost, values)
-    is_as_sent = values == sent or (isinstance(sent, list) and list(values) == list(own)[: len(values)])
-    if is_as_sent and not unknown:
-        return arguments
-    remove_attributes(unknown)
-    return to_json(values).decode()
+    return arguments if is_as_sent and not has_removed else to_json(values).decode()
 
 
 def _with_active_names(function: Function, caller: OtherCaller, sent: Any) -> dict[str, Any] | None:
@@ -81,29 +66,21 @@ def _with_active_names(function: Function, caller: OtherCaller, sent: Any) -> di
         return by_name(sent, function.parameters if caller is BY_NAME else list(caller.parameters))
     if not isinstance(sent, dict):
         return None
-    active_names = function.types.present_names if caller is BY_NAME else caller.active_names
-    values = {active_names.get(name, name): value for name, value in sent.items()}
-    return values if len(values) == len(sent) else None  # one argument may have come under both its names
-
-
-def _is_lost(unknown: Unknown, arguments: dict[str, Any], may_be_renamed: bool) -> bool:
-    """``may_be_renamed``: the active class has a parameter that the caller lacks."""
-    # If ``euros=10`` has become ``cents=500``, an argument that equals the old default still must not vanish.
-    is_parameter = unknown.record is arguments
-    return (is_parameter and may_be_renamed) or not unknown.has_default(default_as_json)
+    names = function.types.present_names if caller is BY_NAME else caller.receiving_names
+    return with_receiving_names(sent, names)
 
 
 def _failure_for(
-    name: str, function: Function, caller: OtherCaller, lost: Unknown, arguments: dict[str, Any]
+    name: str, function: Function, caller: OtherCaller, lost: LostValue, arguments: Any
 ) -> Failure:
     """Return the failure of a call that would lose a value. May raise ``InvalidCall``."""
-    path = lost.path.removeprefix(".")[:_PATH_CHARACTERS_MAX]
+    path = lost.path
     if caller is BY_NAME:
         # This reports an unknown parameter. A misspelled attribute may also be missing.
         function.decode_arguments(to_json(arguments).decode())
         text = f"{name} was not run: the argument has the unknown attribute {path}. Correct or remove it"
         return Failure(Status.INVALID_ARGUMENT, text)
-    if lost.record is arguments and lost.key not in function.parameter_types:
+    if lost.is_parameter:
         return unavailable(
             f"{name} was not run: the active class has no parameter {path}. Pass a new parameter only once a "
             f"majority of the voters has it. {RENAME_ADVICE}"

@@ -16,14 +16,12 @@ from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ...values.call_types import DESCRIPTION_BYTES_MAX, CallTypes, Description, read_description, reduced
-from ...values.filled_attributes import lacked_attributes
-from ...values.names import misreading, places, receiving_parameters
-from ...values.shape import Shape
+from ...values.names import misreading
+from ...values.signatures import OtherCaller, compare
 from ..classes.definition import Function
-from ..declare import RENAME_ADVICE
 from ..errors import Failure
 from ..evolution.schema import Schema, event_label, last_version
-from .attributes import BY_NAME, OtherCaller, unavailable
+from .attributes import BY_NAME, unavailable
 from .requests import Calls
 
 TYPES_NEEDED: Final = Failure(
@@ -76,30 +74,13 @@ def _compare(types: CallTypes, method: str, encoded: bytes) -> OtherCaller | Fai
     if isinstance(caller, Failure):
         return caller
     try:
-        return _other_caller(caller, types.description)
-    except ValueError as problem:
-        return unavailable(
-            f"{method} was not run, because its types differ in the active class: {problem!s:.1000}"
-        )
-
-
-def _other_caller(caller: Description, active: Description) -> OtherCaller:
-    """Compare the types of one method. Raises ``ValueError`` if no call of it is safe."""
-    active_names = receiving_parameters(caller.values, active.values)
-    parameters = {active_names.get(name, name): shape for name, shape in caller.values.items()}
-    pairs: list[tuple[Shape, Shape]] = []
-    for name, own in active.values.items():
-        if name in parameters:
-            if problem := misreading(f"the argument {name}", parameters[name], own):
-                raise ValueError(problem)
-            pairs += places(own, parameters[name])
-        elif not own.is_optional:
-            raise ValueError(
-                f"this program lacks the parameter {name}. Give a new one a default. {RENAME_ADVICE}"
-            )
-    if problem := misreading("the result", active.result, caller.result):
-        raise ValueError(problem)
-    return OtherCaller(parameters, active_names, lacked_attributes(pairs))
+        compared = compare(caller, types.description)
+        if not compared.result_problem:
+            return compared
+        problem = compared.result_problem
+    except ValueError as mismatch:
+        problem = str(mismatch)
+    return unavailable(f"{method} was not run, because its types differ in the active class: {problem:.1000}")
 
 
 def subscriber_failure(schema_row: bytes, machine: str, version: int, encoded: bytes) -> Failure | None:

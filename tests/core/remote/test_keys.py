@@ -14,6 +14,7 @@ from tercet.core.remote.keys import (
     check_key,
     end_of,
     key_prefix,
+    read_class,
     read_value,
     row_value,
     service_prefix,
@@ -72,6 +73,12 @@ def test_row_that_serve_does_not_write_has_no_address(row: bytes) -> None:
 
 def test_any_value_is_readable() -> None:
     assert read_value(row_value(Tenure.KEY, "a b\udc80")) == ("key", "a b?")
+
+
+@pytest.mark.parametrize("served_class", [b"", b'[["Device"],"app",["ping"]]'])
+def test_value_of_a_row_keeps_the_class_apart_from_the_process(served_class: bytes) -> None:
+    value = row_value(Tenure.HELD, "host:7", served_class)
+    assert (*read_value(value), read_class(value)) == ("held", "host:7", served_class)
     assert read_value(b"\xff") == ("\ufffd", "")
 
 

@@ -20,11 +20,8 @@ def declare(annotation: Any, assigned: Any, **members: Any) -> Any:
     return type(tercet.StateMachine)("Agents", (tercet.StateMachine,), namespace)
 
 
-def test_class_its_subclass_and_its_name_mean_the_same_keys() -> None:
-    class Special(Session):
-        pass
-
-    for kind in (Session, Special, "Session"):
+def test_class_and_its_name_mean_the_same_keys() -> None:
+    for kind in (Session, "Session"):
         machine = declare(tercet.Table[str, int], tercet.presence(kind))
         assert definition_of(machine).schema.presence == {"online": "Session"}
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 import tercet
-from tercet.net.statemachine.calls.attributes import BY_NAME, OtherCaller
+from tercet.net.statemachine.calls.attributes import BY_NAME
 from tercet.net.statemachine.calls.caller_types import compare_caller, subscriber_failure
 from tercet.net.statemachine.calls.requests import Calls
 from tercet.net.statemachine.classes.definition import definition_of
@@ -27,6 +27,7 @@ from tercet.net.values.call_types import (
 )
 from tercet.net.values.names import ANY
 from tercet.net.values.shape import UNION, Shape, shape_of
+from tercet.net.values.signatures import OtherCaller
 
 from tests.support.net.statemachine.edits import enum
 from tests.support.net.statemachine.releases import conversion, release
@@ -137,7 +138,8 @@ REFERENCE = Shape("recursive", levels=2)
         (nested(1, "record", replace(REFERENCE, levels=1)), nested(1, "list", replace(REFERENCE, levels=1))),
         (ANY, replace(REFERENCE, levels=-1)),
         (union(9), union(10)),
-        (union(10, has_tags=True), Shape(UNION, {"0": union(0)})),
+        (union(10, has_tags=True), Shape(UNION, {"0": union(5), "1": union(5)})),
+        (nested(8, UNION), nested(9, UNION)),
         (replace(union(10), kind="tuple"), nested(1, "list", union(10))),
     ],
 )

@@ -60,11 +60,11 @@ PARTS = {
         core/versions""",
     ),
     "v2": Part("data peer backup", "core/v2/"),
-    "machines": Part("data peer backup export", "net/statemachine/"),
+    "machines": Part("data peer backup export", "net/statemachine/ net/values/"),
     "backup": Part("backup", "core/etcd/schema core/etcd/bbolt/format"),
     "export": Part("export", "net/statemachine/admin/export_file"),
     "calls": Part("calls", "core/remote/ net/client/remote/failure net/client/remote/signature"),
-    "served": Part("data backup", "core/remote/keys"),
+    "served": Part("data backup", "core/remote/keys net/client/remote/served_class"),
     "log": Part(
         "apply",
         """core/apply_version core/auth/commands core/command core/force_new_cluster core/machine
@@ -90,7 +90,7 @@ EXEMPT = {
         net/statemachine/admin/preview net/statemachine/classes/method_info""",
 }
 #: By their modules, the types of the part "machines" that a call between processes also sends, as bytes.
-_SENT_IN_CALLS = {"errors": "_Exception", "values.call_types": "Description"}
+_SENT_IN_CALLS = {"statemachine.errors": "_Exception", "values.call_types": "Description"}
 #: The values of each local variable that is decoded as a type.
 _VARIABLE_TYPES = {
     "response_type": ["_KeysHash", "_StateHashes"],
@@ -255,7 +255,7 @@ def current() -> Formats:
         elif "calls.register(" in source or (owner is None and _USES_A_FORMAT.search(source)):
             unclassified.append(path)
     for name, kind in _SENT_IN_CALLS.items():
-        module = ModuleFormat(f"Decoder({kind})", vars(import_module(f"tercet.net.statemachine.{name}")))
+        module = ModuleFormat(f"Decoder({kind})", vars(import_module(f"tercet.net.{name}")))
         lines.update(f"calls {line}" for line in module.lines)
     assert not unclassified, f"add these modules to PARTS or EXEMPT in {__file__}: {unclassified}"
     return Formats(VERSIONS, lines)

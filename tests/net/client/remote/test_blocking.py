@@ -81,6 +81,24 @@ def test_timeout_cancels_the_remote_task_and_waits_for_it(db: tercet.SyncClient,
 
 
 @blocking
+def test_timeout_limits_the_entry_of_a_stream_and_each_wait(db: tercet.SyncClient, worker: Worker) -> None:
+    target = db.at("w", timeout=3)
+    with target.stream(Worker.count, 4, pause=2) as items:
+        assert list(items) == [0, 1, 2, 3]
+    with target.stream(Worker.count, 2, pause=4) as items:
+        assert next(items) == 0
+        with pytest.raises(TimeoutError, match="within 3 s"):
+            next(items)
+        assert next(items) == 1
+    assert not worker.running
+    with (
+        pytest.raises(TimeoutError, match="cancelled after 1 s"),
+        db.at("nobody", timeout=1).stream(Worker.count, 1),
+    ):
+        pass
+
+
+@blocking
 def test_result_with_an_async_method_gets_no_proxy(db: tercet.SyncClient, worker: Worker) -> None:
     assert db.at("w").call(Office.bill, name="ann", method=2) == Invoice(5)
 

@@ -158,13 +158,18 @@ async def test_value_may_have_the_documented_size_and_no_more(site: Site) -> Non
             await read_all(site.callee, "k", Worker.chunks, VALUE_BYTES_MAX, 1)
 
 
-def release(parameters: str, result: Any = str, body: str = "return repr(sorted(named.items()))") -> Any:
+def release(
+    parameters: str,
+    result: Any = str,
+    body: str = "return repr(sorted(named.items()))",
+    decorator: str = "tercet.remote",
+) -> Any:
     """Return a class ``Shop`` with one method. Its instances count their calls."""
     namespace = {"tercet": tercet, "Result": result, "AsyncIterator": AsyncIterator, "Receipt": OldReceipt}
     source = f"""
 class Shop:
     runs = 0
-    @tercet.remote
+    @{decorator}
     async def buy(self, {parameters}) -> Result:
         named = dict(locals())
         del named["self"]
@@ -264,7 +269,7 @@ async def test_override_runs_with_or_without_the_decorator(site: Site) -> None:
         assert await site.caller.at("plain").call(Worker.whose) == "plain w"
         assert await site.caller.at("decorated").call(Worker.whose) == "decorated! False"
         assert await site.caller.at("decorated").call(Decorated.whose, "?") == "decorated? False"
-        assert await site.caller.served(Plain) == await site.caller.served(Worker) == ["decorated", "plain"]
+        assert await site.caller.served(Worker) == ["decorated", "plain"]
 
 
 @on_site("trio")
@@ -287,9 +292,33 @@ async def test_class_that_cannot_be_called_is_refused_by_serve(site: Site) -> No
         (Extended, "one class must declare all"),
         (release("a: 'Missing'"), "cannot resolve"),
         (release("a: list[int] | set[int]"), "cannot be sent"),
+        (release("held: bool"), "declare it as tercet.LockHandle"),
+        (release("held: list[tercet.LockHandle]"), "declare it as tercet.LockHandle"),
     ):
         with pytest.raises(TypeError, match=message):
             site.callee.serve(kind(), "k")
+
+
+@pytest.mark.parametrize("held", ["held", "held: object", "held: tercet.LockHandle | None"])
+def test_held_may_have_any_type_that_the_handle_fits(held: str) -> None:
+    assert release(held).buy.declaration
+
+
+@on_site("trio")
+async def test_renamed_parameter_arrives_in_both_directions_with_formerly(site: Site) -> None:
+    old = release("id: int")
+    new = release(
+        "held, order_id: int",
+        decorator="tercet.remote(formerly={'order_id': 'id'})",
+        body="return str(order_id)",
+    )
+    async with site.callee.serve(old(), "old"), site.callee.serve(new(), "new"):
+        assert await site.caller.at("new").call(old.buy, id=7) == "7"
+        assert await site.caller.at("old").call(new.buy, order_id=7) == "[('id', 7)]"
+        with pytest.raises(tercet.Unavailable, match="formerly="):
+            await site.caller.at("old").call(release("number: int").buy, 7)
+    with pytest.raises(TypeError, match="no parameter held"):
+        release("held, a", decorator="tercet.remote(formerly={'held': 'lock'})")
 
 
 @pytest.mark.parametrize("parameters", ["*items", "**options", "a, /", "a, held"])
