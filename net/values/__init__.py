@@ -9,4 +9,7 @@ describes a type as data that can be stored.
 When a value crosses to another program, ``call_types`` reduces each side's shape to its names and types, and
 ``names`` compares the two. ``unknown_attributes`` and ``filled_attributes`` find the values that the
 remaining differences would lose.
+
+Commands, queries and remote methods share ``methods``, which declares one, and ``signatures``, which compares
+those of two programs. ``passed_on`` extends those checks to a value that a remote method passes on.
 """

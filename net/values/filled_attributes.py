@@ -48,8 +48,8 @@ def lacked_attributes(pairs: Iterable[tuple[Shape, Shape]]) -> Lacked:
     missing: dict[Attribute, Shape] = {}
     known = set()
     for active, caller in pairs:
-        for key, attribute in _attributes_of(active).items():
-            if key in caller.parts:
+        for key, attribute in attributes_of(active).items():
+            if key in caller.parts and not caller.parts[key].is_hidden:  # see ``passed_on``
                 known.add(attribute)
             else:
                 missing[attribute] = active.parts[key]
@@ -69,19 +69,19 @@ def lacked_by_timer(
     missing: dict[Attribute, Shape] = {}
     for name, shape in parameters.items():
         for _data, record, key in absent_attributes(arguments.get(name), Typed(shape)):
-            missing[_attributes_of(record)[key]] = record.parts[key]
+            missing[attributes_of(record)[key]] = record.parts[key]
     if not missing and not inherited:
         return NOTHING_LACKED
     known = set()
     for record in (part for shape in parameters.values() for part in shape.nested()):
-        for key, attribute in _attributes_of(record).items():
+        for key, attribute in attributes_of(record).items():
             known.add(attribute)
             if any(map(attribute.is_same, inherited)):
                 missing[attribute] = record.parts[key]
     return _lacked(missing, known)
 
 
-def _attributes_of(shape: Shape) -> dict[str, Attribute]:
+def attributes_of(shape: Shape) -> dict[str, Attribute]:
     """Return the attributes of a record by their keys in ``Shape.parts``; {} for another type."""
     if not shape.is_record:
         return {}

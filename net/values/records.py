@@ -18,6 +18,7 @@ import msgspec
 from msgspec import NODEFAULT
 
 from ..common.optional_libraries import require_recent
+from .aliases import without_aliases
 from .hints import own_annotations
 
 
@@ -91,6 +92,9 @@ class Record:
     @cached_property
     def fields(self) -> tuple[RecordField, ...]:
         """The fields in order. Raises ``NameError`` if one refers to a class that is not defined yet."""
+        return tuple(field._replace(type=without_aliases(field.type)) for field in self._written_fields())
+
+    def _written_fields(self) -> tuple[RecordField, ...]:
         if self.is_model:
             return _with_inherited_arguments(self.cls, _model_fields(self.cls, self.kind))
         if self.kind is RecordKind.STRUCT:

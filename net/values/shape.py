@@ -120,7 +120,9 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def alternatives(self) -> list[Shape]:
         """Return the alternatives of a union. Any other shape is its own only alternative."""
-        return list(self.parts.values()) if self.kind == UNION else [self]
+        if self.kind != UNION:
+            return [self]
+        return [each for part in self.parts.values() for each in part.alternatives()]  # an alias may nest one
 
     def nested(self) -> Iterator[Shape]:
         """Yield this shape and all of its parts, at every level."""

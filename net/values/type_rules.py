@@ -237,7 +237,7 @@ def reject_unsupported_classes(wire_type: Any) -> None:
         name = getattr(part.origin, "__name__", part.origin)
         if part.record is not None and part.record.is_model:
             # A generated Struct has replaced each model, except inside these classes.
-            holders = "NamedTuple, TypedDict, attrs class or generic alias"
+            holders = "NamedTuple, TypedDict or attrs class"
             raise TypeError(f"the model {name} cannot be in a {holders}: put it in a model or a dataclass")
         is_form = part.origin in (Annotated, Literal, Union, UnionType) or name in _QUALIFIERS
         if part.record is not None or is_form or part.origin in (object, msgspec.UnsetType):

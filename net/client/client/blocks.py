@@ -251,11 +251,13 @@ class BlockMethods(ClientBase):
 
         Raises:
             Unavailable, OutcomeUnknown: On entry with a key, the cluster has not responded in time.
-            Conflict: On entry, ``held`` is lost, or only the present instance of the key has a ``held``.
+            Conflict: On entry, ``held`` is lost, or only the present instance of the key has a ``held``. Or
+                that instance's class is neither this one, nor a base or a subclass of it.
             LeaseLost: The block has lost its key.
             RuntimeError: On asyncio, another task has closed the client, which has cancelled the block.
             Rejected: The user may not read and write the prefix ``tercet/serve/CLASS/``.
-            TypeError, ValueError: An argument is invalid, or a type of a remote method cannot be sent.
+            TypeError, ValueError: An argument is invalid, or a type of a remote method cannot be sent. Or
+                this client serves a class of the same name from another module.
         """
         return self._remote().serve(self._loop_endpoint, instance, key, held, ttl, grace)
 
@@ -271,7 +273,7 @@ class BlockMethods(ClientBase):
         return self._remote().at(self._loop_endpoint, key)
 
     async def served(self, kind: type) -> list[str]:
-        """Return the sorted keys with which instances of a class are served. This needs a quorum.
+        """Return the sorted keys with which a class or its subclasses are served. This needs a quorum.
 
         A process that is lost stays listed for its ``ttl``. One that is cut off from the quorum is then
         omitted, although it may still run.

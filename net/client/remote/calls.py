@@ -45,7 +45,7 @@ class CallSender:
         self._waiting = 0  # the calls in ``begin``
 
     @enable_ki_protection
-    async def begin(self, key: str, method: AnyMethod, arguments: bytes) -> Call:
+    async def begin(self, key: str, method: AnyMethod, declaration: bytes, arguments: bytes) -> Call:
         """Return a call that has ended, or a stream that has started. A cancellation waits for the task.
 
         Raises:
@@ -69,7 +69,7 @@ class CallSender:
                 call = None
                 if route is not None:
                     circuit = driver.endpoint.caller(route.endpoint, service, now)
-                    call = circuit.start(route.instance, method.signature.declaration, arguments, deadline)
+                    call = circuit.start(route.instance, declaration, arguments, deadline)
                     call.route = (directory, key, route)
                     # A lone call gains nothing from a batch. Other callers may be about to add theirs.
                     if self._waiting == 1:

@@ -17,13 +17,14 @@ from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTask
 from tercet.net.common.tasks import BUSY_SECONDS_MAX
 from tercet.net.common.user_errors import exc_info_of
 
+from ...values.signatures import Mismatch, OtherCaller
 from ..holding.handle import LockHandle
 from ..recipes.task_errors import class_names, describe_error, is_bug
 from .driver import LOGGER, EndpointDriver
 from .failure import Failure, Kind, failure_of, refusal, withheld
 from .loop import TaskGroup
-from .method import RemoteMethod, remote_methods, service_of
-from .signature import Mismatch, OtherCaller, read_declaration
+from .method import RemoteMethod, remote_methods, served_class, service_of
+from .signature import read_declaration
 
 #: The tasks that begin in one iteration of the loop. An embedded member shares that loop.
 STARTS_MAX: Final = 64
@@ -79,7 +80,7 @@ class Instance(Waitable):
 def _checked_service(kind: type) -> str:
     """Like ``service_of``, but also raise now for a type that a call would fail to send."""
     for method in remote_methods(kind).values():
-        _ = method.signature
+        _ = method.declaration
     return service_of(kind)
 
 
@@ -97,7 +98,7 @@ def _bind(kind: type, declaration: bytes) -> _Binding | Failure:
         method = remote_methods(kind).get(declared.name)
         if method is None:
             raise Mismatch("its class has no such method")
-        return _Binding(method, method.signature.compare(declared))
+        return _Binding(method, method.signature.compare(declared, served_class(kind)))
     except Mismatch as problem:
         return refusal(str(problem))
     except Exception as problem:  # the description comes from another process, and must not end this one

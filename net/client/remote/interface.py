@@ -22,9 +22,10 @@ from .calls import CallSender
 from .driver import EndpointDriver
 from .hosting import Instance, MethodRunner
 from .loop import ApplicationLoop
-from .method import remote_methods, service_of
+from .method import remote_methods, served_class, service_of
 from .metrics import MethodMetrics, method_samples
 from .registration import InstanceHandle, Registration, ServedKeys
+from .served_class import ClassesInUse
 from .target import Target
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class ClientEndpoints:
         self.by_loop: dict[Hashable, LoopEndpoint] = {}
         self.client = client
         self._keys = ServedKeys(client)
+        self._classes = ClassesInUse()
         self._numbers = count(1)
         self._earlier_metrics = defaultdict[str, MethodMetrics](MethodMetrics)  # of ended endpoints
         # Two containers on one host can have the same name and process ID.
@@ -133,8 +135,13 @@ class ClientEndpoints:
         address = self._address(local, instance)
         # The body's cleanup may be slow, but the calls must end with the key.
         on_loss = partial(loop.from_client, partial(local.host.on_loss, instance))
-        registration = Registration(address, Tenure.KEY if fence is None else Tenure.HELD, fence, on_loss)
-        async with loop.scope_on_client(self._keys.hold_key(registration, ttl)):
+        served = served_class(instance.kind)
+        tenure = Tenure.KEY if fence is None else Tenure.HELD
+        registration = Registration(address, served, tenure, fence, on_loss)
+        async with (
+            self._classes.serving(served),
+            loop.scope_on_client(self._keys.hold_key(registration, ttl)),
+        ):
             instance.held = handle = InstanceHandle(registration) if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
                 async with local.host.hosting(address.instance, instance, grace):
@@ -146,8 +153,10 @@ class ClientEndpoints:
     ) -> AsyncIterator[None]:
         local = get_local()
         address = self._address(local, instance)
+        served = served_class(instance.kind)
         async with (
-            local.driver.loop.scope_on_client(self._keys.hold_name(address, ttl)),
+            self._classes.serving(served),
+            local.driver.loop.scope_on_client(self._keys.hold_name(address, served, ttl)),
             local.host.hosting(address.instance, instance, grace),
         ):
             yield
@@ -173,5 +182,6 @@ async def served_keys(client: RpcClient, kind: type) -> list[str]:
     """See ``Client.served``."""
     prefix = service_prefix(service_of(kind))
     result = await client.get(prefix, range_end=end_of(prefix))
-    addresses = (address_of(row.key) for row in result.kvs if row.lease)
+    wanted = served_class(kind)
+    addresses = (address_of(row.key) for row in result.kvs if row.lease and wanted.includes_row(row.value))
     return sorted({address.key for address in addresses if address is not None})

@@ -29,6 +29,7 @@ from ..rpc.errors import ClusterMismatch
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
 from .directory import Directory, Route
 from .leases import RowRemover, SharedLeases
+from .served_class import ServedClass
 
 #: The takeovers of one client that are in flight. The timeout of a further one begins when it is sent.
 TAKEOVERS_MAX: Final = 64
@@ -50,9 +51,15 @@ class Registration:
     """
 
     def __init__(
-        self, address: Address, tenure: Tenure, fence: LockHandle | None, on_loss: Callable[[], object]
+        self,
+        address: Address,
+        served: ServedClass,
+        tenure: Tenure,
+        fence: LockHandle | None,
+        on_loss: Callable[[], object],
     ) -> None:
         self.address = address
+        self.served = served
         self.row = address.row()
         self.tenure = tenure
         self.fence = fence
@@ -177,7 +184,7 @@ class ServedKeys:
         assert lease is not None
         directory = self.directory(address.service)
         row = registration.row
-        value = row_value(registration.tenure, process_name(self._client.world))
+        value = row_value(registration.tenure, process_name(self._client.world), registration.served.encode())
         start = key_prefix(address.service, address.key)
         end = end_of(start)
         writes: list[Operation]
@@ -186,6 +193,8 @@ class ServedKeys:
             route = directory.find(address.key)
             # The directory may be stale, so only the read of a failed attempt causes a ``Conflict``.
             seen = directory.revision if route is None or may_displace(read_value(route.value)[0]) else 0
+            if route is not None and registration.served.conflict_with_row(route.value):
+                seen = 0
             while True:
                 is_unchanged = Compare.create_revision(start, "<", seen + 1, end)
                 with first_write(lease):
@@ -203,6 +212,8 @@ class ServedKeys:
                     tenure, process = read_value(other.value)
                     if other.lease and other.key != row and not may_displace(tenure):
                         raise Conflict(_describe_conflict(address, tenure, process))
+                    if other.lease and (problem := registration.served.conflict_with_row(other.value)):
+                        raise Conflict(f"the key {address.key!r} is served by {process}, but {problem}")
                 seen = result.header.revision
         registration.token = own.create_revision
         if not directory.add_own(address, own.create_revision, value):
@@ -210,7 +221,7 @@ class ServedKeys:
         await trio.lowlevel.checkpoint_if_cancelled()
 
     @asynccontextmanager
-    async def hold_name(self, address: Address, ttl: int) -> AsyncIterator[None]:
+    async def hold_name(self, address: Address, served: ServedClass, ttl: int) -> AsyncIterator[None]:
         """Keep the row of an instance without a key while the body runs, and write it again after a loss.
 
         The entry waits for the row for up to the client's timeout, and then continues without it.
@@ -222,14 +233,14 @@ class ServedKeys:
         directory.own_unkeyed[address.key] = Route(address.endpoint, address.instance, 0, b"")
         written = trio.Event()
         try:
-            async with in_background(partial(self._keep_name, address, ttl, written)):
+            async with in_background(partial(self._keep_name, address, served, ttl, written)):
                 with self._client.world.clock.timeout(self._client.request_timeout):
                     await written.wait()
                 yield
         finally:
             del directory.own_unkeyed[address.key]
 
-    async def _keep_name(self, address: Address, ttl: int, written: trio.Event) -> None:
+    async def _keep_name(self, address: Address, served: ServedClass, ttl: int, written: trio.Event) -> None:
         """Write the row whenever it is missing, until cancelled. Raise only what no retry can fix."""
         directory = self.directory(address.service)
         backoff = Backoff(self._client.world)
@@ -241,7 +252,7 @@ class ServedKeys:
 
         try:
             while True:
-                registration = Registration(address, Tenure.PROCESS, None, on_loss=lambda: None)
+                registration = Registration(address, served, Tenure.PROCESS, None, on_loss=lambda: None)
                 directory.owners[row] = registration
                 directory.follow()
                 try:

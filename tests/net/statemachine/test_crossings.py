@@ -167,11 +167,11 @@ class Crossing(NamedTuple):
 
 
 CROSSINGS = {
-    "argument": Crossing(send_argument, "statemachine/calls/caller_types", may_ignore=False),
-    "result": Crossing(get_result, "statemachine/calls/caller_types client/machines/calls"),
+    "argument": Crossing(send_argument, "values/signatures", may_ignore=False),
+    "result": Crossing(get_result, "values/signatures client/machines/calls"),
     "stored result": Crossing(repeat_key, "statemachine/calls/repeats client/machines/calls"),
     "event": Crossing(subscribe, "statemachine/calls/caller_types client/machines/subscription"),
-    "error": Crossing(catch_error, "values/error_attributes"),
+    "error": Crossing(catch_error, "values/error_attributes values/error_args"),
     "job": Crossing(work, "statemachine/jobs/transfer client/recipes/work/worker", may_ignore=False),
     "mirrored row": Crossing(mirror, "statemachine/evolution/readers client/mirror/state"),
     "key of spread": Crossing(spread, "statemachine/evolution/readers client/recipes/spread/table_view"),
