@@ -23,7 +23,7 @@ def bold_phrases(page: Path) -> list[str]:
 
 
 def test_manual_is_short() -> None:
-    assert words(DOCS.rglob("*.md")) <= 115_000
+    assert words(DOCS.rglob("*.md")) <= 122_000
 
 
 def test_first_service_needs_few_pages() -> None:

@@ -32,6 +32,7 @@ NOT_DRIVERS = {
     "net/real/poller.py",
     "net/real/spans.py",
     "net/common/descriptors.py",
+    "net/common/masked_streams.py",  # only the tools use it
     "net/common/portable.py",
     "net/common/system_clock.py",
     "net/client/bridges/asyncio_bridge.py",
