@@ -11,19 +11,26 @@ import msgspec
 
 from .codec import check_times, map_fields, to_json
 from .hints import method_types, signature
-from .models import create_decoder, model_as_given
+from .models import create_decoder, model_as_given, model_as_plain_argument
 from .parts import EXACT_IN_JSON, FROZEN_DICT, fill_defaults
 from .records import RecordKind, record_of
 from .round_trip import check_round_trip
 from .shape import shape_of
 from .type_rules import has_bytes, has_times, has_untyped_part, reject_omitted_defaults
+from .unset_fields import utf8_without_marks
 
-arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
+#: For a call by name, which cannot describe the mark of a model (``unset_fields``) to a member of 0.3.
+arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_plain_argument).encode
+_typed_arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
 
 
 def arguments_to_stable_json(arguments: Any) -> bytes:
     """Like ``arguments_to_json``, but sort each set, whose order depends on the hash seed of the process."""
-    return arguments_to_json(_with_sorted_sets(arguments))
+    return utf8_without_marks(_typed_arguments_to_stable_json(arguments))
+
+
+def _typed_arguments_to_stable_json(arguments: Any) -> bytes:
+    return _typed_arguments_to_json(_with_sorted_sets(arguments))
 
 
 def _with_sorted_sets(value: Any) -> Any:
@@ -33,7 +40,7 @@ def _with_sorted_sets(value: Any) -> Any:
         return value
     if isinstance(value, set | frozenset):
         # The elements need not be comparable, so sort them by their JSON.
-        return sorted(map(_with_sorted_sets, value), key=arguments_to_json)
+        return sorted(map(_with_sorted_sets, value), key=arguments_to_stable_json)
     if isinstance(value, list | tuple):
         return [_with_sorted_sets(item) for item in value]
     if isinstance(value, (dict, FROZEN_DICT)):
@@ -92,8 +99,8 @@ def encode_arguments(
         # The member reports a wrong number of arguments, so the lengths may differ here.
         values = dict(zip(_parameter_names(function), args, strict=False))
 
-    # ``to_json`` includes the unset fields of models, and ``arguments_to_json`` omits them.
-    encode: Callable[[Any], bytes] = to_json if for_timer else arguments_to_json
+    # ``to_json`` includes the unset fields of models, and the other encoder omits them.
+    encode: Callable[[Any], bytes] = to_json if for_timer else _typed_arguments_to_json
     for name, value in values.items():
         if type(value) in EXACT_IN_JSON and not _has_bytes(function):
             continue
@@ -107,7 +114,7 @@ def encode_arguments(
             _as_received(function, name, value, encode, validate=True)
     # The order of a set does not matter for the checks above, so only the final encoding sorts.
     if sort_sets:
-        encode = arguments_to_stable_json
+        encode = _typed_arguments_to_stable_json
     has_names = bool(named) or (for_timer and len(values) == len(args))
     return encode(values if has_names else args).decode()
 

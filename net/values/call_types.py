@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from .names import ANY, UNTYPED
 from .shape import UNION, Shape, shape_of
+from .unset_fields import UNSET_KEY
 
 #: By how much a caller's description may exceed the active class's, and the size of all those in a batch.
 DESCRIPTION_BYTES_MAX: Final = 128 << 10
@@ -42,7 +43,11 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
         """
         # The defaults of a factory may differ between two processes of one release.
         values = [(name, _without_defaults(shape)) for name, shape in self.values.items()]
-        data = msgspec.msgpack.encode((values, _without_defaults(self.result)), order="deterministic")
+        # The header of an encoded Struct would depend on the number of fields that ``Shape`` declares.
+        plain = msgspec.to_builtins(
+            (values, _without_defaults(self.result)), builtin_types=(bytes,), order="deterministic"
+        )
+        data = msgspec.msgpack.encode(plain)
         return int.from_bytes(blake2b(data, digest_size=8).digest()) | 1
 
 
@@ -51,15 +56,17 @@ class CallTypes:
 
     Attributes:
         encoded: The ``description``, for ``CallRequest.types``.
-        digest: For ``CallRequest.types_digest``.
+        names_digest: The digest of the ``description``, which idempotency keys and timers store.
+        digest: For ``CallRequest.types_digest``. It also covers the defaults that an argument may omit.
         has_records: Whether a parameter contains a record.
         present_names: The name of each renamed parameter, by its former name.
     """
 
     def __init__(self, parameters: Mapping[str, Shape], result: Shape) -> None:
         self.description = describe(parameters, result)
-        self.encoded = msgspec.msgpack.encode(self.description)
-        self.digest = self.description.digest()
+        self.encoded = msgspec.msgpack.encode(_with_marks(self.description))
+        self.names_digest = self.description.digest()
+        self.digest = _with_attribute_defaults(self.names_digest, parameters)
         self.has_records = any(part.is_record for shape in parameters.values() for part in shape.nested())
         self.present_names = present_names(parameters)
 
@@ -104,7 +111,33 @@ def reduced(shape: Shape) -> Shape:
 
 def _without_defaults(shape: Shape) -> Shape:
     parts = {key: _without_defaults(part) for key, part in shape.parts.items()}
-    return replace(shape, parts=parts, default=None)
+    return replace(shape, parts=parts, default=None, has_factory=False, is_model=False)
+
+
+def _with_marks(description: Description) -> Description:
+    """Describe the mark of each model as a hidden attribute that always has its default, so 0.3 drops it."""
+
+    def with_mark(shape: Shape) -> Shape:
+        parts = {key: with_mark(part) for key, part in shape.parts.items()}
+        if shape.is_model:
+            names = [*parts, shape.tag[0]] if shape.tag else list(parts)
+            flags = dict.fromkeys(names, Shape("bool", default=msgspec.msgpack.encode(True)))
+            default = msgspec.msgpack.encode(dict.fromkeys(names, True))
+            parts[UNSET_KEY] = Shape("record", flags, is_optional=True, default=default, is_hidden=True)
+        return replace(shape, parts=parts)
+
+    values = {name: with_mark(shape) for name, shape in description.values.items()}
+    return replace(description, values=values)
+
+
+def _with_attribute_defaults(digest: int, parameters: Mapping[str, Shape]) -> int:
+    """Return a digest that differs from ``digest`` if an argument can omit a default or have a mark."""
+    attributes = [part for shape in parameters.values() for part in list(shape.nested())[1:]]
+    defaults = [None if part.has_factory else part.default for part in attributes]
+    has_models = any(part.is_model for shape in parameters.values() for part in shape.nested())
+    if not any(defaults) and not has_models:
+        return digest
+    return int.from_bytes(blake2b(msgspec.msgpack.encode((digest, defaults)), digest_size=8).digest()) | 1
 
 
 def read_description(encoded: bytes) -> Description:

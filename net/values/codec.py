@@ -15,17 +15,17 @@ from typing import Any, Final
 import msgspec
 
 from .constraints import has_only_constraints
-from .models import create_decoder, model_as_dict
-from .parts import FROZEN_DICT, PRIMITIVES, fill_defaults, has_non_field_attributes, parts_of
+from .models import create_decoder, model_with_mark
+from .parts import FROZEN_DICT, PRIMITIVES, fill_defaults, parts_of
 from .records import RecordKind, is_model, record_of
 from .round_trip import NESTING_MAX, abbreviated, check_round_trip, first_difference
-from .type_rules import has_class_defaults, has_models, has_times, has_untyped_part, records_in
+from .type_rules import has_models, has_times, has_untyped_part, records_in
 
 #: What msgspec raises for a value that it cannot encode or decode.
 _MSGSPEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 
-encode: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
-to_json: Final = msgspec.json.Encoder(enc_hook=model_as_dict).encode
+encode: Final = msgspec.msgpack.Encoder(enc_hook=model_with_mark).encode
+to_json: Final = msgspec.json.Encoder(enc_hook=model_with_mark).encode
 
 
 class StoredModels(msgspec.Struct):
@@ -95,11 +95,11 @@ class Codec:
 
     __slots__ = (
         "_decode_with_validators",
-        "_has_defaults_without_init",
         "_has_only_constraints",
         "_has_untyped_part",
         "_may_have_extra_attributes",
         "_may_have_times",
+        "annotation",
         "decode",
         "has_models",
         "name",
@@ -109,6 +109,7 @@ class Codec:
     def __init__(self, annotation: Any, name: str) -> None:
         """Build the decoders for a type, and determine which checks its values need."""
         self.name = name
+        self.annotation = annotation
         #: Decodes a stored value without running validators.
         self.decode: Callable[[bytes], Any] = create_decoder(msgspec.msgpack.Decoder, annotation)
         #: Whether the type contains a Pydantic model.
@@ -118,13 +119,18 @@ class Codec:
             create_decoder(msgspec.msgpack.Decoder, annotation, validate=True) if self.has_models else None
         )
         self._has_only_constraints = has_only_constraints(annotation)
-        self._has_defaults_without_init = has_class_defaults(annotation, only_without_init=True)
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._may_have_extra_attributes = any(record.has_instance_dict for record in records_in(annotation))
         self._has_untyped_part = has_untyped_part(annotation)
         self._may_have_times = self._has_untyped_part or has_times(annotation)
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.primitive_type = annotation if annotation in (int, str, bytes, bool, float) else None
+
+    def with_decoder(self, decode: Callable[[bytes], Any]) -> Codec:
+        """Return a copy that reads and checks values with another function."""
+        codec = copy(self)
+        codec.decode = decode
+        return codec
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value. Raises ``TypeError`` if it has no encoding.
@@ -136,10 +142,8 @@ class Codec:
             previous: The stored value that it replaces. Only ``conversion.StampedCodec`` uses this.
         """
         try:
-            if self._has_defaults_without_init:
-                fill_defaults(value)
+            has_unencoded_attributes = self._may_have_extra_attributes and fill_defaults(value)
             data = encode(value)
-            has_unencoded_attributes = self._may_have_extra_attributes and has_non_field_attributes(value)
         except _MSGSPEC_ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
         if self._may_have_times:  # a time zone need not change the encoding, so ``check`` may never run

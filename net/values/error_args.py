@@ -21,7 +21,7 @@ from .codec import check_times, to_json
 from .error_attributes import declared_types
 from .named_classes import find_class, subclasses_of
 from .names import ANY, misreading
-from .parts import EXACT_IN_JSON
+from .parts import EXACT_IN_JSON, fill_defaults
 from .round_trip import check_round_trip
 from .shape import Shape, shape_of
 from .unknown_attributes import without_unknown_attributes
@@ -56,6 +56,7 @@ def describe_args(error: BaseException) -> list[ArgType]:
 
 
 def _describe(value: Any, error_class: type, what: str) -> ArgType:
+    fill_defaults(value)  # in place, so that the error is sent with them
     data = to_json(value)
     with suppress(TypeError):
         check_round_trip(value, msgspec.json.decode(data), what)

@@ -21,10 +21,12 @@ from .codec import check_times, to_json
 from .hints import attribute_type, method_types, own_annotations
 from .models import create_decoder
 from .names import ANY, UNTYPED, misreading
+from .parts import fill_defaults
 from .round_trip import check_round_trip
 from .shape import Shape, shape_of
 from .type_rules import has_untyped_part
 from .unknown_attributes import without_unknown_attributes
+from .unset_fields import without_marks
 
 
 class _Declared(NamedTuple):
@@ -66,6 +68,7 @@ def describe_attributes(error: BaseException) -> dict[str, Shape]:
     shapes = dict.fromkeys(declared, ANY)
     for name, value in attributes_of(error).items():
         kind = declared.get(name, _UNDECLARED)
+        fill_defaults(value)  # in place, so that the error is sent with them
         data = to_json(value)
         try:
             decoded = kind.decode(data)
@@ -103,7 +106,7 @@ def read_attributes(
         if own is None:
             # Like an unknown attribute of a result, this one is ignored if its plain value is not the same.
             if not misreading(name, sent, UNTYPED):
-                attributes[name] = value
+                attributes[name] = without_marks(value)
             continue
         try:
             attributes[name] = own.decode(to_json(without_unknown_attributes(deepcopy(value), own.shape)))

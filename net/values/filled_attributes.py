@@ -17,8 +17,10 @@ from msgspec import UNSET
 
 from .codec import encode
 from .models import single_valued_fields
+from .names import ANY, places
 from .parts import fill_defaults, parts_of
 from .records import Record, record_of
+from .sender_values import typed_parts
 from .shape import Shape
 from .unknown_attributes import Typed, absent_attributes
 
@@ -57,7 +59,10 @@ def lacked_attributes(pairs: Iterable[tuple[Shape, Shape]]) -> Lacked:
 
 
 def lacked_by_timer(
-    parameters: Mapping[str, Shape], arguments: Any, inherited: Sequence[Attribute]
+    parameters: Mapping[str, Shape],
+    arguments: Any,
+    inherited: Sequence[Attribute],
+    authors: Sequence[Mapping[str, Shape]],
 ) -> Lacked:
     """Return the attributes in a command's parameters that the author of a timer could not see.
 
@@ -65,11 +70,16 @@ def lacked_by_timer(
         arguments: The timer's arguments by name, as plain data. A timer stores every default, so an attribute
             that they omit is newer than the timer.
         inherited: What the caller that has set the timer lacked.
+        authors: The parameters of each earlier class that may have set the timer. They tell whether it omits
+            an attribute without a default on purpose, such as an optional key of a ``TypedDict``.
     """
     missing: dict[Attribute, Shape] = {}
     for name, shape in parameters.items():
         for _data, record, key in absent_attributes(arguments.get(name), Typed(shape)):
             missing[attributes_of(record)[key]] = record.parts[key]
+        for author in authors if name in arguments else ():
+            earlier = next((author[each] for each in (name, *shape.former_names) if each in author), ANY)
+            missing |= _omitted_and_unknown(arguments[name], shape, earlier)
     if not missing and not inherited:
         return NOTHING_LACKED
     known = set()
@@ -79,6 +89,17 @@ def lacked_by_timer(
             if any(map(attribute.is_same, inherited)):
                 missing[attribute] = record.parts[key]
     return _lacked(missing, known)
+
+
+def _omitted_and_unknown(data: Any, active: Shape, author: Shape) -> dict[Attribute, Shape]:
+    """Return the attributes that a record in plain ``data`` omits, and that its ``author`` does not have."""
+    known = lacked_attributes(places(active, author)).known
+    omitted = {}
+    for part, record, _ in typed_parts(data, Typed(active), Typed(active)):
+        for key, attribute in attributes_of(record).items():
+            if isinstance(part, dict) and key not in part and attribute not in known:
+                omitted[attribute] = record.parts[key]
+    return omitted
 
 
 def attributes_of(shape: Shape) -> dict[str, Attribute]:

@@ -2,7 +2,7 @@
 
 msgspec does not know models, so this module derives a *wire type* from an annotation: each model becomes a
 generated ``msgspec.Struct`` with the same fields. A model is therefore encoded like a dataclass, by the names
-of its fields. Aliases and custom serializers play no part.
+of its fields, and then names its unset ones (``unset_fields``). Aliases and custom serializers play no part.
 
 Validators run on arguments and before a value is stored. They do not run when a stored value is read, because
 a validator that has changed, or that looks at the clock, would make acknowledged data unreadable. For the
@@ -20,6 +20,7 @@ from __future__ import annotations
 import sys
 from collections import abc
 from collections.abc import Callable, Container, Mapping
+from copy import deepcopy
 from enum import Enum
 from functools import lru_cache, partial
 from types import UnionType
@@ -29,14 +30,19 @@ import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict
 
+from .large_integers import with_large_integers_of_json
 from .records import Record, RecordField, RecordKind, record_of
 from .type_rules import (
     alias_target,
     constrained_base,
+    has_floats,
     has_models,
+    has_untyped_part,
+    records_in,
     reject_ignored_declarations,
     reject_unsupported_classes,
 )
+from .unset_fields import UNSET_KEY, without_marks
 
 #: Turns a generated Struct into its original class. The second argument is as for ``_WireTypes.restore``.
 _Restorer = Callable[[Any, Container[Any] | None], Any]
@@ -51,10 +57,27 @@ _CONTAINERS: Final = (
 _REPLACEABLE_KINDS: Final = (
     RecordKind.PYDANTIC_MODEL, RecordKind.PYDANTIC_DATACLASS, RecordKind.DATACLASS, RecordKind.STRUCT,
 )  # fmt: skip
+#: The field of a generated Struct that receives the mark of a model. Pydantic allows no such name.
+_MARK: Final = RecordField("_unset", dict[str, bool] | None, default=None, stored_name=UNSET_KEY)
+
+
+def model_with_mark(value: Any) -> Mapping[str, Any]:
+    """The ``enc_hook`` of encoders: like ``model_as_dict``, but also name the unset fields."""
+    values = model_as_dict(value)
+    given = value.__pydantic_fields_set__
+    if len(given) == len(values):
+        return values
+    kind: Any = type(value)
+    return {**values, UNSET_KEY: _mark_of(kind, frozenset(given))}
+
+
+@lru_cache(1024)
+def _mark_of(kind: Any, given: frozenset[str]) -> Mapping[str, bool]:
+    return {name: True for name in _field_names_of_model(kind) if name not in given}
 
 
 def model_as_dict(value: Any) -> Mapping[str, Any]:
-    """The ``enc_hook`` of encoders: return the fields of a model. Other values raise ``TypeError``."""
+    """Return the fields of a model. Other values raise ``TypeError``."""
     kind: Any = type(value)
     names = _field_names_of_model(kind)
     attributes: dict[str, Any] = value.__dict__
@@ -72,10 +95,19 @@ def _field_names_of_model(kind: Any) -> tuple[str, ...]:
 
 
 def model_as_given(value: Any) -> dict[str, Any]:
+    """The ``enc_hook`` for typed calls: like ``model_as_plain_argument``, but mark what it cannot omit."""
+    values = model_as_plain_argument(value)
+    given = value.__pydantic_fields_set__
+    if len(values) > len(given):
+        values[UNSET_KEY] = {name: True for name in values if name not in given}
+    return values
+
+
+def model_as_plain_argument(value: Any) -> dict[str, Any]:
     """Return the fields of a model in an argument, without the defaults that the caller has not touched.
 
-    This is the ``enc_hook`` for arguments. The member's copy of the model then knows which fields were set,
-    so Pydantic's ``exclude_unset`` works there.
+    This is the ``enc_hook`` for a call by name. The member's copy of the model then knows which fields were
+    set, so Pydantic's ``exclude_unset`` works there.
     """
     values = dict(model_as_dict(value))
     kind: Any = type(value)
@@ -128,11 +160,40 @@ def create_decoder(decoder_class: Any, annotation: Any, *, validate: bool = Fals
         NameError: The type refers to a class that is not defined yet.
     """
     reject_ignored_declarations(annotation)
+    decode = _create_decoder(decoder_class, annotation, validate)
+    if validate:
+        return decode
+    is_json = decoder_class is msgspec.json.Decoder
+    notices_marks = has_untyped_part(annotation) or any(map(_is_strict_struct, records_in(annotation)))
+    if notices_marks and not has_models(annotation):
+        decode = _dropping_marks(decode, is_json)
+    if is_json and has_floats(annotation):
+        return lambda text: with_large_integers_of_json(decode(text), text)
+    return decode
+
+
+def _is_strict_struct(record: Record) -> bool:
+    return record.kind is RecordKind.STRUCT and record.cls.__struct_config__.forbid_unknown_fields
+
+
+def _dropping_marks(decode: Callable[[Any], Any], is_json: bool) -> Callable[[Any], Any]:
+    """Return a decoder for a type without models, in whose place a writer may have had a model."""
+    protocol = msgspec.json if is_json else msgspec.msgpack
+    key = UNSET_KEY.encode()
+
+    def decode_without_marks(data: Any) -> Any:
+        has_mark = UNSET_KEY in data if isinstance(data, str) else key in bytes(data)
+        return decode(protocol.encode(without_marks(protocol.decode(data))) if has_mark else data)
+
+    return decode_without_marks
+
+
+def _create_decoder(decoder_class: Any, annotation: Any, validate: bool) -> Callable[..., Any]:
     if not has_models(annotation):
         reject_unsupported_classes(annotation)
         return decoder_class(annotation).decode  # type: ignore[no-any-return]
     # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
-    wire_types = _WireTypes(validate)
+    wire_types = _WireTypes(validate, finds_unset_fields=True)
     wire_type = wire_types.wire_type(annotation)
     reject_unsupported_classes(wire_type)
     decode_structs = decoder_class(wire_type).decode
@@ -148,14 +209,16 @@ def wire_type_info(annotation: Any) -> tuple[types.Type, dict[Any, Any]]:
     """Return msgspec's description of the wire type, and the user's class for each generated Struct in it."""
     if "pydantic" not in sys.modules:
         return types.type_info(annotation), {}
-    wire_types = _WireTypes(validate=False)
+    wire_types = _WireTypes(validate=False, finds_unset_fields=False)
     return types.type_info(wire_types.wire_type(annotation)), wire_types.originals
 
 
 class _WireTypes:
     """Generates the Structs for one annotation, and converts their instances to the declared classes."""
 
-    def __init__(self, validate: bool) -> None:
+    def __init__(self, validate: bool, *, finds_unset_fields: bool) -> None:
+        #: Whether the Struct of a model has ``_MARK``, and the default ``UNSET`` in place of each other one.
+        self._finds_unset_fields = finds_unset_fields
         self._validate = validate  # whether ``restore`` runs the validators of models
         #: msgspec cannot decode a Pydantic model, so it decodes a generated Struct instead. These are the
         #: Structs, by the original class and the name of its discriminator field.
@@ -236,7 +299,7 @@ class _WireTypes:
         self.restorers[struct] = self._plan_restorer(record, fields, tag)
         # The fields of a Pydantic model may have types, such as ``EmailStr``, that need special handling.
         model = record if record.is_model else None
-        struct.__annotations__ = {field.name: self.wire_type(field.type, model) for field in fields}
+        struct.__annotations__ |= {field.name: self.wire_type(field.type, model) for field in fields}
         return struct
 
     def _define_untyped_struct(self, record: Record, fields: list[RecordField], tag: dict[str, Any]) -> Any:
@@ -252,14 +315,21 @@ class _WireTypes:
             # For validation, Pydantic must see which fields were given, and apply its own defaults.
             options["forbid_unknown_fields"] = _forbids_unknown_fields(record)
             fields = [_with_unset_default(field, record) for field in fields]
-        untyped_fields = [(field.name, Any, _struct_field(field)) for field in fields]
+        untyped_fields: list[Any] = []
+        if self._finds_unset_fields and _may_have_unset_fields(record):
+            fields = [
+                _with_unset_default(field, record) if _has_default(field) else field for field in fields
+            ]
+            options["eq"] = False  # it may be in a set, although a mark has no hash
+            untyped_fields.append((_MARK.name, _MARK.type, _struct_field(_MARK)))
+        untyped_fields += [(field.name, Any, _struct_field(field)) for field in fields]
         return msgspec.defstruct(record.cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
 
     def _plan_restorer(self, record: Record, fields: list[RecordField], tag: dict[str, Any]) -> _Restorer:
         """Return the restorer for the Struct that ``_define_untyped_struct`` defines from these arguments."""
         # A user's default factory may return the same list each time. ``restore`` gives each record a copy.
         visited_fields = [
-            field.name for field in fields if has_models(field.type) or _has_custom_factory(record, field)
+            field.name for field in fields if has_models(field.type) or has_custom_factory(record, field)
         ]
         build = _plan_unvalidated_builder(record)
         validate = _plan_validation(record, build) if self._validate and record.is_model else None
@@ -310,7 +380,18 @@ def _struct_field(field: RecordField) -> Any:
     return msgspec.field(default_factory=field.factory, name=field.stored_name)
 
 
-def _has_custom_factory(record: Record, field: RecordField) -> bool:
+def _has_default(field: RecordField) -> bool:
+    return field.default is not msgspec.NODEFAULT or field.factory is not msgspec.NODEFAULT
+
+
+def _may_have_unset_fields(record: Record) -> bool:
+    if record.kind is not RecordKind.PYDANTIC_MODEL:
+        return False
+    return not all(field.is_required() for field in record.cls.__pydantic_fields__.values())
+
+
+def has_custom_factory(record: Record, field: RecordField) -> bool:
+    """Return whether the default of a field comes from user code, and so may vary."""
     factory = record.cls.__pydantic_fields__[field.name].default_factory if record.is_model else field.factory
     return factory not in (None, msgspec.NODEFAULT, list, dict, set)
 
@@ -419,20 +500,24 @@ def _plan_validation(
 
     def validate(values: dict[str, Any], exempt_models: Container[Any] | None) -> Any:
         """Remove the fields that were not given from ``values``, and return the model."""
+        mark = values.pop(_MARK.name, None)
         for name in optional_fields:
             if values[name] is msgspec.UNSET:  # a field that was not given is left to the model's default
                 del values[name]
         # A stored model has a value for every field, so incomplete ``values`` cannot come from an exempt one.
         if exempt_models is not None and len(values) == field_count:
-            unvalidated = build_unvalidated(values)
+            unvalidated = build_unvalidated(values | {_MARK.name: mark} if mark else values)
             if unvalidated in exempt_models:
                 return unvalidated
         try:
             # The values are keyed by the names of the fields, never by their aliases.
-            return validate_python(values, strict=strict, by_alias=False, by_name=True)
+            validated = validate_python(values, strict=strict, by_alias=False, by_name=True)
         except sys.modules["pydantic_core"].ValidationError as problem:
             # This module never imports Pydantic, but a program that has a model has done so.
             raise msgspec.ValidationError(_describe_validation_errors(model, problem.errors())) from None
+        if mark:
+            validated.__pydantic_fields_set__.difference_update(mark)
+        return validated
 
     return validate
 
@@ -460,17 +545,32 @@ def _plan_unvalidated_builder(record: Record) -> _Builder:
     set_extra = slots["__pydantic_extra__"].__set__
     set_private = slots["__pydantic_private__"].__set__
     all_fields = set(record.names)
+    optional_fields = {field.name: field for field in record.fields if _has_default(field)}
+    mark_name = _MARK.name
+    absent = msgspec.UNSET
     allocate = object.__new__
 
     def build_model(values: dict[str, Any]) -> Any:
+        """A field is unset if the mark names it, or if the class of the writer lacks it."""
+        mark = values.pop(mark_name, None)
+        given = all_fields.difference(mark) if mark else all_fields.copy()
+        for name in optional_fields:
+            if values[name] is absent:
+                values[name] = _new_default(optional_fields[name])
+                given.discard(name)
         model = allocate(cls)
         set_values(model, values)
-        set_given_fields(model, all_fields.copy())
+        set_given_fields(model, given)
         set_extra(model, None)
         set_private(model, None)
         return model
 
     return build_model
+
+
+def _new_default(field: RecordField) -> Any:
+    # A user's factory may return the same list each time.
+    return field.default if field.factory is msgspec.NODEFAULT else deepcopy(field.factory())
 
 
 def _build_dataclass(cls: Any, values: dict[str, Any]) -> Any:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from .shape import TABLE, UNION, Shape
+from .shape import OMITTED_UNSET, TABLE, UNION, Shape
 
 #: A part of a type that a program has not described. It is not compared.
 ANY: Final = Shape("any")
@@ -177,6 +177,10 @@ def _attribute_problem(sent: Shape, read: Shape) -> str:
             return f"lacks {read.part_name(key)}, which the receiver requires: give that attribute a default"
     for key, part in sent.parts.items():
         if part.omitted and read.parts.get(key, part).omitted not in (None, part.omitted):
+            if part.omitted == OMITTED_UNSET:
+                return (
+                    f"omits {sent.part_name(key)} if it is UNSET, so the receiver must have that default too"
+                )
             return (
                 f"omits {sent.part_name(key)} if it has its default, but the receiver has another default: "
                 "remove omit_defaults one release before you change a default"

@@ -69,19 +69,27 @@ def _field_values(names: tuple[str, ...], value: Any) -> list[Any]:
     return [getattr(value, name, None) for name in names]
 
 
-def fill_defaults(value: Any) -> None:
+def fill_defaults(value: Any) -> bool:
     """Copy the defaults of the dataclasses in ``value`` from their classes into the instances.
 
-    Suppose that ``Order`` gains ``note: str = ""`` after an order was stored. The decoded order only inherits
-    ``note`` from its class. msgspec encodes just the attributes that an instance has itself, so without this
-    function, a result with that order would lack ``note``. The same holds for a field with ``init=False``.
+    Suppose that ``Order`` has ``note: str = ""``, and is decoded from JSON without a note. That order only
+    inherits ``note`` from its class. msgspec encodes just the attributes that an instance has itself, so the
+    next reader would fill in its own default. The same holds for a field with ``init=False``.
+
+    Returns:
+        Whether a record in ``value`` has an attribute that is not a field. Finding that takes the same walk.
     """
+    has_non_field_attribute = False
     for instance in _irregular_records(value):
         record = record_of(type(instance))
         assert record is not None
-        if record.is_dataclass and not vars(instance).keys() >= set(record.names):
-            for name in record.names:
-                object.__setattr__(instance, name, getattr(instance, name, None))  # it may be frozen
+        for name in record.names if record.is_dataclass else ():
+            # A field with ``init=False`` and without a default may never have been assigned.
+            if name not in vars(instance) and hasattr(instance, name):
+                object.__setattr__(instance, name, getattr(instance, name))  # it may be frozen
+        if non_field_attributes(instance):
+            has_non_field_attribute = True
+    return has_non_field_attribute
 
 
 def non_field_attributes(value: Any) -> list[str]:
@@ -100,11 +108,6 @@ def non_field_attributes(value: Any) -> list[str]:
         if not isinstance(getattr(type(value), name, None), cached_property):
             undeclared.append(name)
     return undeclared
-
-
-def has_non_field_attributes(value: Any) -> bool:
-    """Return whether ``value``, or any record in it, has an attribute that is not a declared field."""
-    return any(map(non_field_attributes, _irregular_records(value)))
 
 
 def _irregular_records(value: Any) -> list[Any]:

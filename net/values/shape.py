@@ -16,10 +16,11 @@ import msgspec
 from msgspec import inspect as types
 from msgspec.structs import asdict, replace
 
-from .codec import encode, preserve_offsets
-from .models import tag_enum, wire_type_info
+from .codec import preserve_offsets
+from .models import has_custom_factory, model_as_dict, tag_enum, wire_type_info
 from .parts import fill_defaults
-from .records import record_of
+from .records import Record, RecordField, RecordKind, record_of
+from .type_rules import allows_unset
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
@@ -29,6 +30,8 @@ INT_KEY: Final = "int key"
 #: The highest version of a state machine.
 VERSION_MAX: Final = 2**31 - 1
 _STORABLE_BITS: Final = 2**64 - 1
+#: ``Shape.omitted`` for the default ``msgspec.UNSET``. msgpack never uses this byte.
+OMITTED_UNSET: Final = b"\xc1"
 
 # The *form* of plain data is what tells the alternatives of a union apart. All others have the form "text".
 _FORM_OF_TYPE: Final[Mapping[type, str]] = {
@@ -62,6 +65,7 @@ _MAP_16: Final = 0xDE
 _MAP_32: Final = 0xDF
 
 _encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic").encode
+_encode_without_marks: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
 _decode_untyped: Final = msgspec.msgpack.Decoder().decode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -84,13 +88,17 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     is_optional: bool = False  # stored values may lack it
     attribute: str = ""  # its name in Python, if it is stored under another one
     former_names: tuple[str, ...] = ()  # of a renamed parameter
-    omitted: bytes | None = None  # with ``omit_defaults``: the value that is not sent, encoded; b"": none
+    # With ``omit_defaults``, or if it may be ``UNSET``: the value that is not sent, encoded; b"": none.
+    omitted: bytes | None = None
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
     # These describe an enum. A schema that an earlier build has stored may lack them.
     members: dict[str, str] = {}  # the ``repr`` of each value by name, with aliases; also of a record's tag
     flag_bits: int = 0  # of a ``Flag``: the bits that a value may combine
+    # These are only in shapes with defaults, and 0.3 sets neither.
+    has_factory: bool = False  # of an attribute: its default comes from user code, and may vary
+    is_model: bool = False  # of a record: it is a Pydantic model, which knows its unset fields
 
     @property
     def is_record(self) -> bool:
@@ -156,6 +164,7 @@ def shape_of(
     *,
     defaults: bool = False,
     skips_failing_defaults: bool = False,
+    calls_factories: bool = True,
 ) -> Shape:
     """Return the shape of a type annotation.
 
@@ -163,9 +172,10 @@ def shape_of(
         conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
         skips_failing_defaults: Omit a default whose factory raises, or that cannot be encoded.
+        calls_factories: False omits the defaults that come from user code.
     """
     info, originals = wire_type_info(annotation)
-    builder = _ShapeBuilder(conversions or {}, originals, defaults, skips_failing_defaults)
+    builder = _ShapeBuilder(conversions or {}, originals, defaults, skips_failing_defaults, calls_factories)
     return builder.shape(info, outer_records=())
 
 
@@ -207,6 +217,7 @@ class _ShapeBuilder(msgspec.Struct):
     originals: dict[Any, Any]  # the user's class for each generated Struct (``models``)
     includes_defaults: bool  # whether to include the defaults of attributes
     skips_failing_defaults: bool
+    calls_factories: bool
 
     def shape(self, info: Any, outer_records: tuple[object, ...]) -> Shape:
         """Return the shape of the type ``info``, which occurs inside ``outer_records``, outermost first."""
@@ -273,34 +284,42 @@ class _ShapeBuilder(msgspec.Struct):
             outer_records: That description and those of the enclosing records, to detect a recursive type.
         """
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
-        record = record_of(getattr(info, "cls", None))
+        record = record_of(self.originals.get(info.cls, info.cls))
+        assert record is not None
+        declared = {field.name: field for field in record.fields}
+        is_model = self.includes_defaults and record.kind is RecordKind.PYDANTIC_MODEL
         parts = {}
         for position, field in enumerate(info.fields):
             stored_name = field.encode_name
             key = f"{position}:{stored_name}" if is_array else stored_name
-            parts[key] = self._attribute_shape(field, outer_records)
-            if record is not None and record.omits_defaults:
-                parts[key] = replace(parts[key], omitted=_omitted_value(field))
+            parts[key] = self._attribute_shape(field, record, declared[field.name], outer_records)
         if getattr(info, "tag", None) is None:
-            return Shape("record", parts, is_array=is_array)
+            return Shape("record", parts, is_array=is_array, is_model=is_model)
         # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         enum = tag_enum(self.originals.get(info.cls), info.tag_field)
         members = {} if enum is None else _members(enum)
-        return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array, members=members)
+        tag = (info.tag_field, info.tag)
+        return Shape(kind, parts, tag=tag, is_array=is_array, members=members, is_model=is_model)
 
-    def _attribute_shape(self, field: types.Field, outer_records: tuple[object, ...]) -> Shape:
+    def _attribute_shape(
+        self, field: types.Field, record: Record, declared: RecordField, outer_records: tuple[object, ...]
+    ) -> Shape:
         """Return the shape of one attribute of a record: that of its type, plus how it is declared.
 
         The record lists this shape under the attribute's stored name. So the shape has the name in Python
         only if that differs. ``outer_records`` serves to detect a recursive type.
         """
         is_stored_under_other_name = field.encode_name != field.name
+        has_factory = self.includes_defaults and has_custom_factory(record, declared)
+        includes_default = self.calls_factories if has_factory else self.includes_defaults
         return replace(
             self.shape(field.type, outer_records),
             is_optional=not field.required,
             attribute=field.name if is_stored_under_other_name else "",
-            default=self._default(field) if self.includes_defaults else None,
+            omitted=_omitted_value(field, record, declared),
+            default=self._default(field) if includes_default else None,
+            has_factory=has_factory,
         )
 
     def _default(self, field: types.Field) -> bytes | None:
@@ -372,8 +391,12 @@ def _encoded_default(field: types.Field) -> bytes | None:
     return encode_default(field.name, field.default_factory() if has_factory else field.default)
 
 
-def _omitted_value(field: types.Field) -> bytes:
+def _omitted_value(field: types.Field, record: Record, declared: RecordField) -> bytes | None:
     """Return ``Shape.omitted``. Of the defaults from factories, msgspec omits only an empty collection."""
+    if not record.omits_defaults:
+        if declared.default is msgspec.UNSET:
+            return OMITTED_UNSET
+        return b"" if allows_unset(declared.type) else None
     is_empty = field.default_factory in (list, set, dict)
     with suppress(TypeError):  # there is no default, or only an invalid one
         return _encode_sorted(field.default_factory() if is_empty else field.default)
@@ -385,7 +408,9 @@ def encode_default(name: str, value: Any) -> bytes | None:
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
     fill_defaults(value)
-    return preserve_offsets(value, encode(value), f"the default of {name}")
+    return preserve_offsets(
+        value, _encode_without_marks(value), f"the default of {name}", _encode_without_marks
+    )
 
 
 # ---- plain data

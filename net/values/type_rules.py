@@ -136,6 +136,18 @@ def has_times(annotation: Any) -> bool:
     return any(part.origin is datetime or part.origin is time for part in walk(annotation))
 
 
+def has_floats(annotation: Any) -> bool:
+    """Return whether a type declares a ``float`` at any level."""
+    return any(part.origin is float for part in walk(annotation))
+
+
+def allows_unset(annotation: Any) -> bool:
+    """Return whether a value of a type can be ``msgspec.UNSET``, as one of ``int | UnsetType`` can."""
+    if get_origin(annotation) in (Union, UnionType, Annotated):
+        return any(map(allows_unset, get_args(annotation)))
+    return annotation is msgspec.UnsetType
+
+
 def has_bytes(annotation: Any) -> bool:
     """Return whether a type declares one of the ``BINARY_TYPES`` at any level."""
     return any(part.origin in BINARY_TYPES for part in walk(annotation))
@@ -149,17 +161,14 @@ def has_untyped_part(annotation: Any) -> bool:
     )
 
 
-def has_class_defaults(annotation: Any, *, only_without_init: bool = False) -> bool:
+def has_class_defaults(annotation: Any) -> bool:
     """Return whether a type has a dataclass whose instances may leave a default in the class.
 
     msgspec does not encode such a default (see ``parts.fill_defaults``).
-
-    Args:
-        only_without_init: Count only the fields with ``init=False``, which even a new instance leaves there.
     """
     for record in records_in(annotation):
         for field in record.fields if record.is_dataclass else ():
-            if field.default is not msgspec.NODEFAULT and not (only_without_init and field.init):
+            if field.default is not msgspec.NODEFAULT:
                 return True
     return False
 

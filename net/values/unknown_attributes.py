@@ -11,6 +11,7 @@ from .call_types import SETS
 from .codec import to_json
 from .names import ANY, is_integer
 from .shape import UNION, EnclosingRecords, Shape, as_plain, resolve_shape
+from .unset_fields import UNSET_KEY
 
 
 class Typed(NamedTuple):
@@ -29,7 +30,7 @@ class Typed(NamedTuple):
         if not shape.is_record:
             part = shape.parts.get("item") or shape.parts.get("value") or shape.parts.get(str(key), ANY)
             return Typed(part, self.enclosing)
-        if shape.tag and key == (0 if shape.is_array else shape.tag[0]):
+        if key == UNSET_KEY or (shape.tag and key == (0 if shape.is_array else shape.tag[0])):
             return Typed(ANY)
         attribute = shape.parts.get(self.part_key(key))
         return None if attribute is None else Typed(attribute, (*self.enclosing, shape))
@@ -82,6 +83,9 @@ def unknown_attributes(path: str, data: Any, sender: Typed, receiver: Typed) -> 
     sender = sender.resolve(data)
     for key in data if isinstance(data, dict) else range(len(data)):
         received = receiver.part(key)
+        if member := _unknown_flag_member_in_key(key, sender.shape, shape):
+            yield Unknown(f"{path}.{member}", data, key, None)
+            continue
         if received is None:
             yield Unknown(f"{path}.{sender.name(key)}", data, key, sender.part(key))
         elif isinstance(data[key], dict | list):
@@ -101,6 +105,13 @@ def _unknown_flag_member(bits: int, sender: Typed, receiver: Typed) -> str:
         bits &= ~int(value)
     members = sender.resolve(bits).shape.members
     return next((name for name, value in members.items() if is_integer(value) and bits & int(value)), "")
+
+
+def _unknown_flag_member_in_key(key: Any, sent: Shape, read: Shape) -> str:
+    """Like ``_unknown_flag_member``, for a key of a dict with these shapes. In JSON, that is a string."""
+    if read.is_record or "key" not in read.parts or not is_integer(str(key)):
+        return ""
+    return _unknown_flag_member(int(key), Typed(sent.parts.get("key", ANY)), Typed(read.parts["key"]))
 
 
 def remove_attributes(unknown: Sequence[Unknown]) -> None:

@@ -7,7 +7,7 @@ both signatures (``values.signatures``) before the method runs. Equal digests sk
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
@@ -27,6 +27,7 @@ from ...values.names import places
 from ...values.parts import fill_defaults
 from ...values.passed_on import FILLED
 from ...values.round_trip import check_round_trip
+from ...values.sender_values import as_sender_means, keeping_large_integers
 from ...values.shape import as_plain
 from ...values.signatures import Mismatch, OtherCaller, compare, remove_unknown_defaults, with_receiving_names
 from ...values.type_rules import has_class_defaults, has_times, has_untyped_part
@@ -71,7 +72,7 @@ class _ValueCodec:
         self._encode = _encode_as_given if is_argument else encode
         self._is_fully_typed = not has_untyped_part(annotation)
         self._may_have_times = has_times(annotation) or not self._is_fully_typed
-        self._has_class_defaults = has_class_defaults(annotation, only_without_init=True)
+        self._has_class_defaults = has_class_defaults(annotation)
 
     def encode(self, value: Any) -> bytes:
         """Raise ``TypeError`` if the receiver would get another value."""
@@ -128,8 +129,8 @@ class Signature:
             raise TypeError(
                 f"{label}: Tercet passes `held`, so declare it as tercet.LockHandle, or rename it"
             )
-        self._decode_result = create_decoder(msgspec.msgpack.Decoder, result_type)
-        self._decode_items = create_decoder(msgspec.msgpack.Decoder, list[result_type])  # type: ignore[valid-type]
+        self._decode_result = _result_decoder(result_type)
+        self._decode_items = _result_decoder(list[result_type])  # type: ignore[valid-type]
         self._versions = versions_of([*declared.parameters.values(), result_type])
         self.types = declared.describe(result_type)
 
@@ -236,7 +237,11 @@ class Signature:
         if values is None:
             raise Mismatch("an argument has both its present and its former name")
         has_removed = remove_unknown_defaults(values, caller, self.types.description, as_plain)
-        return encode(values) if has_removed or values.keys() != sent.keys() else data
+        try:
+            has_changed = as_sender_means(values, caller.parameters, self.types.description.values, as_plain)
+        except ValueError as problem:
+            raise Mismatch(str(problem)) from None
+        return encode(values) if has_removed or has_changed or values.keys() != sent.keys() else data
 
     def encode_result(self, value: Any) -> bytes:
         """Return a result or an item. Raises ``TypeError``, or ``ValueError`` if it is too large."""
@@ -252,6 +257,10 @@ def read_declaration(data: bytes) -> Declaration:
         return msgspec.msgpack.decode(data, type=Declaration)
     except _CODEC_ERRORS as problem:
         raise Mismatch(f"the description of the method is invalid: {problem}") from None
+
+
+def _result_decoder(annotation: Any) -> Callable[[Any], Any]:
+    return keeping_large_integers(create_decoder(msgspec.msgpack.Decoder, annotation), annotation)
 
 
 def _item_type(annotation: Any) -> Any:

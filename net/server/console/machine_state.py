@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
@@ -30,6 +29,7 @@ from tercet.net.statemachine.rows.layout import SCHEMAS, Rows
 from tercet.net.statemachine.rows.table_keys import decode_key
 from tercet.net.values.codec import encode
 from tercet.net.values.shape import TABLE
+from tercet.net.values.unset_fields import json_without_marks
 from tercet.net.world import Compute
 
 #: The most rows of a table that one response names.
@@ -131,7 +131,7 @@ async def read_whole_value(compute: Compute, data: bytes, known_digest: str) -> 
     digest = blake2b(data, digest_size=16).hexdigest()
     if digest == known_digest:
         return WholeValue(digest, json=None)
-    return WholeValue(digest, await compute.run(partial(complete_json, data)))
+    return WholeValue(digest, await compute.run(lambda: json_without_marks(complete_json(data))))
 
 
 def _as_json(key: Any) -> str:

@@ -24,6 +24,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from ...values.codec import encode
 from ...values.shape import TABLE
+from ...values.unset_fields import json_without_marks
 from ..calls.subscriptions import SUBSCRIPTIONS, positions
 from ..deployment.rewrite import locate_values, rewrite_position
 from ..evolution.conversion import split_stamp
@@ -368,7 +369,8 @@ def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) ->
 def _preview_row(row: bytes) -> tuple[str, bool]:
     """Return a stored value as text, without its stamp, and whether that text was shortened."""
     _stamp, data = split_stamp(row)
-    return preview(data)
+    text, is_cut = preview(data)
+    return json_without_marks(text), is_cut
 
 
 def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
@@ -565,7 +567,7 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     Unix time. ``shift`` is that difference in seconds (``Time.shift``).
     """
     name = shorten(timer.name)
-    arguments, are_arguments_cut = preview_json(timer.arguments)
+    arguments, are_arguments_cut = preview_json(json_without_marks(timer.arguments))
     # A timer may be due after the last date that can be displayed.
     due_unix_ms = min((timer.due - shift) * 1000, UNIX_MS_MAX)
     return rpc.InspectedTimer(
@@ -585,7 +587,9 @@ def _event_elements(rows: Group, page_token: str) -> _Elements:
     stop = event_key(_parse_event_token(page_token)) if page_token else None
     for _, row in rows.scan(stop=stop, reverse=True):
         event = msgspec.msgpack.decode(row, type=Event)
-        message = rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
+        message = rpc.InspectedEvent(
+            number=event.number, type=event.type, data=json_without_marks(event.data)
+        )
         yield _PageElement(token=str(event.number), message=message)
 
 

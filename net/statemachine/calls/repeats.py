@@ -48,7 +48,12 @@ class Repeat:
     @property
     def has_first_types(self) -> bool:
         """Whether the caller has the types with which the first call ran, or describes none."""
-        return not self._calls.version or self._calls.types_digest in (0, self._first_digest)
+        if not self._calls.version or self._calls.types_digest in (0, self._first_digest):
+            return True
+        function = self._active.methods.get(self._calls.method)
+        if function is None or self._calls.types_digest != function.types.digest:
+            return False
+        return function.types.names_digest == self._first_digest
 
     def forms(self, arguments: str) -> list[bytes] | Failure:
         """Return the canonical JSON of the same ``arguments`` in each form that the first call may have had.

@@ -13,7 +13,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from ...values.codec import Codec, encode
+from ...values.sender_values import keeping_large_integers
 from ...values.shape import TABLE, Shape, as_plain
+from ...values.unset_fields import without_marks
 from ..calls.inner_commands import RunAbandoned
 from ..calls.transaction import Outcome, Transaction
 from ..evolution.compatibility import contents_of, merged_commands, merged_events
@@ -226,7 +228,9 @@ class Activation(Transaction):
         if becomes_dict and len(encoded_items) > command_bytes_max:
             raise ValueError(too_large)
 
-        decode = Codec(definition.dict_type(name), name).decode
+        codec = Codec(definition.dict_type(name), name)
+        # The new field has no stamp, so storing an integer that its float would round fails the activation.
+        decode = keeping_large_integers(codec.decode, codec.annotation)
         # The items are stored values, so the validators of their Pydantic models must not reject them now.
         self.stored_models.record_read(decode, encoded_items)
         return decode(encoded_items)
@@ -243,7 +247,7 @@ class Activation(Transaction):
         stored = self.plan.old_fields[name]
         # Apply only the pending migrations of earlier deployments, and none of the new class. The value then
         # has the form that the previous class saw.
-        return self._read_plain(stored, stored.migrations)
+        return without_marks(self._read_plain(stored, stored.completing_migrations()))
 
     def _read_plain(self, field: Stored, migrations: Sequence[Migration]) -> Any:
         """Return a stored field as plain data, with ``migrations`` applied. A table becomes a dict."""

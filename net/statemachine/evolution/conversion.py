@@ -16,7 +16,9 @@ import msgspec
 
 from ...values.call_types import present_names
 from ...values.codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
+from ...values.sender_values import keeping_large_integers
 from ...values.shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
+from ...values.unset_fields import UNSET_KEY, carry_over_marks, mark_unset, unset_names, without_marks
 from .schema import Migration, Stored
 
 _STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte
@@ -119,10 +121,10 @@ class Converter:
         Raises ``TypeError`` if the conversion fails or would lose data.
         """
         what = f"the conversion {function_name} to version {version}"
-        # The function may change its argument, so copy the attributes for the comparison below.
-        old_attributes = data.copy() if isinstance(data, dict) else {}
+        old_attributes = data if isinstance(data, dict) else {}
         try:
-            converted = self._as_if_stored(self._functions[function_name](data))
+            # The function gets a copy, which it may change.
+            converted = self._as_if_stored(self._functions[function_name](without_marks(data)))
         except Exception as problem:
             raise TypeError(f"{what} {self._describe_exception(problem)}") from problem
         if converted is None:
@@ -131,6 +133,7 @@ class Converter:
         if loss:
             raise TypeError(f"{what} {loss}")
         _add_missing_tag(shape, converted)
+        carry_over_marks(data, converted)
         return converted
 
     def _as_if_stored(self, value: Any) -> Any:
@@ -196,12 +199,12 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
 
 def _is_default(value: Any, attribute: Shape) -> bool:
     """Return whether an attribute has a default, and the plain ``value`` equals it."""
-    return encode(value) == attribute.default
+    return encode(without_marks(value)) == attribute.default
 
 
 def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:
-    """Return the keys of a record that are neither attributes of its shape nor its tag."""
-    expected = set(shape.parts)
+    """Return the keys of a record other than the attributes of its shape, its tag and its mark."""
+    expected = {*shape.parts, UNSET_KEY}
     if shape.tag:
         tag_attribute, _ = shape.tag
         expected.add(tag_attribute)
@@ -240,6 +243,8 @@ def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
         # ``default`` is encoded, so None means that the attribute has no default.
         if part.default is not None and name not in record:
             record[name] = as_plain(part.default)
+            if shape.is_model:
+                mark_unset(record, [name])
 
 
 def _reject_unconverted_rename(shape: Shape, record: dict[str, Any]) -> None:
@@ -357,8 +362,10 @@ class StampedCodec(Codec):
         self.primitive_type = None  # not even a primitive value is stored as plain msgpack
         self.decode = self._decode
         self.has_models = base.has_models
+        self.annotation = base.annotation
 
-        self._base = base  # the codec of the declared type
+        #: The codec of the declared type. An earlier class may have had an ``int`` in place of a ``float``.
+        self._base = base.with_decoder(keeping_large_integers(base.decode, base.annotation))
         self._shape = stored.shape.row_shape
         self._has_hidden_attributes = any(part.is_hidden for part in self._shape.nested())
         #: The start of a row that has had all migrations.
@@ -569,6 +576,9 @@ def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target:
         # The default is stored as msgpack, so None means that there is none. The attribute is then left out.
         elif part.default is not None:
             target[name] = as_plain(part.default)
+        was_set = source and name in source and name not in unset_names(source)
+        if shape.is_model and not was_set:
+            mark_unset(target, [name])
 
 
 class _TypedChild(NamedTuple):

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from tercet.core.group import Group
 
 from ...values.call_types import Description, describe
-from ...values.shape import TABLE, UNION, VERSION_MAX, Shape
+from ...values.sender_values import has_other_dataclass_defaults
+from ...values.shape import OMITTED_UNSET, TABLE, UNION, VERSION_MAX, Shape
 from ..rows.layout import EVENTS, SCHEMAS, TIMERS, is_field, is_scheduler_table
 from .enums import enum_problem, has_numbered_enum
 
@@ -49,6 +50,16 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
     shape: Shape  # with the defaults and the hidden attributes
     stamp: int = 0  # the stamp of the values that are written now
     migrations: tuple[Migration, ...] = ()  # those that a stored value may still need, oldest first
+
+    def completing_migrations(self) -> tuple[Migration, ...]:
+        """Return ``migrations``, and then one that gives every value the defaults that it omits.
+
+        See ``stored_defaults``. The next class may have other defaults, or a conversion that needs them.
+        """
+        shape = self.shape.row_shape.without_conversions()
+        if all(part.default is None for part in shape.nested()):
+            return self.migrations
+        return (*self.migrations, Migration(self.stamp + 1, shape))
 
 
 class Contents(msgspec.Struct, array_like=True):
@@ -327,16 +338,17 @@ class Plan:
         merger = Merger(is_same_version=self._is_same_version)
         shape = merger.merge(name, old_field.shape, new_shape)
         # The defaults in the scheduler's rows never change, so those need no stamp and no rewrite.
-        needs_defaults = merger.has_new_attribute and not is_scheduler_table(name)
-        must_update_old_values = needs_defaults or shape.conversion_versions()
+        has_other_defaults = merger.has_new_attribute or has_other_dataclass_defaults(old_field.shape, shape)
+        needs_defaults = has_other_defaults and not is_scheduler_table(name)
+        # Only the codec of a field with a stamp keeps an integer that a float would round.
+        must_update_old_values = needs_defaults or merger.has_widened_number or shape.conversion_versions()
         if not must_update_old_values:
             return replace(old_field, shape=shape)
         # Values that are written from now on carry the next stamp. A value with a lower one is migrated when
         # it is read.
         migration = Migration(stamp=old_field.stamp + 1, shape=shape.row_shape)
-        return Stored(
-            old_field.row, shape, stamp=migration.stamp, migrations=(*old_field.migrations, migration)
-        )
+        migrations = (*old_field.completing_migrations(), migration)
+        return Stored(old_field.row, shape, stamp=migration.stamp, migrations=migrations)
 
     def _plan_move(self, name: str, old_field: Stored, new_shape: Shape) -> Stored:
         """Plan the change of a field from a dict to a table, or the reverse. Return how it will be stored.
@@ -355,7 +367,7 @@ class Plan:
         old_row_shape = merged.parts["value"] if old_field.shape.kind == TABLE else merged
         # A row needs each migration whose stamp is above its own. No row has more than ``old_field.stamp``.
         migration_for_all_rows = Migration(stamp=old_field.stamp + 1, shape=old_row_shape)
-        self.moved[name] = (*old_field.migrations, migration_for_all_rows)
+        self.moved[name] = (*old_field.completing_migrations(), migration_for_all_rows)
         return Stored(old_field.row, new_shape)  # the move converts all items, so no migrations remain
 
 
@@ -379,6 +391,8 @@ class Merger:
         self._is_same_version = is_same_version
         #: Set when a record has an attribute that stored values lack.
         self.has_new_attribute = False
+        #: Set when a stored ``int`` is declared as a ``float``.
+        self.has_widened_number = False
 
     def check_can_hide(self, path: str, possible_new_names: list[str]) -> None:
         """Raise ``Mismatch`` unless the class may lack the stored field or attribute ``path``.
@@ -436,6 +450,8 @@ class Merger:
         refers_to_same_record = stored.levels == declared.levels
         if not is_kind_readable or not refers_to_same_record:
             raise Mismatch(f"{path} is stored as {stored.kind}, but the class declares {declared.kind}")
+        if stored.kind != declared.kind:
+            self.has_widened_number = True
         merged = self._merge_parts(path, stored, declared, can_hide=can_hide)
         if stored.flag_bits & ~declared.flag_bits:
             raise Mismatch(f"{path} is stored as a Flag, but the class does not allow all its combinations")
@@ -474,6 +490,8 @@ class Merger:
         for name, stored_part in stored.parts.items():
             part_path = f"{path}.{name}"
             if name in declared.parts:
+                if stored_part.omitted == OMITTED_UNSET != declared.parts[name].omitted:
+                    raise Mismatch(f"{part_path} may be stored as UNSET, but the class has another default")
                 can_hide_inside = can_hide and _preserves_hidden_attributes(declared)
                 parts[name] = self._merge(
                     part_path, stored_part, declared.parts[name], can_hide=can_hide_inside

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import make_dataclass
-from enum import Enum
+from enum import Enum, IntFlag
 from itertools import chain
 from types import GenericAlias
 from typing import Any, NamedTuple
@@ -19,7 +20,9 @@ from hypothesis import strategies as st
 import tercet
 from tercet.net.statemachine.rows.table import ItemCodec
 
-from tests.support.net.statemachine.edits import WRAPPERS, Typed, enum
+from tests.support.net.statemachine.edits import VALUE_PLACES, WRAPPERS, Store, Typed, enum
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.made_values import KINDS, WAYS, made
 from tests.support.net.statemachine.releases import Table, release
 from tests.support.net.statemachine.type_pairs import FAMILIES, arrives_equal
 from tests.support.paths import ROOT
@@ -30,8 +33,8 @@ class Release:
     """A class that has one type in every place from which a value can reach another program."""
 
     def __init__(self, typed: Typed) -> None:
-        kind, value = typed
-        self.value = value
+        kind = typed.kind
+        self._value = typed.value
         self.received: list[Any] = []
         self.event = make_dataclass("Changed", [("value", kind)])
         self.error: Any = type("Declined", (tercet.Rejected,), {"__annotations__": {"value": kind}})
@@ -42,21 +45,21 @@ class Release:
         self.has_keys = "keys" in fields
 
         def fill(machine: Any) -> None:
-            machine.rows[1] = value
-            machine.jobs.add(1, value)
-            machine.emit(self.event(value))
+            machine.rows[1] = self.value
+            machine.jobs.add(1, self.value)
+            machine.emit(self.event(self.value))
             if self.has_keys:
-                machine.keys[value] = 1
+                machine.keys[self.value] = 1
 
         def take(machine: Any, argument: Any) -> None:
             self.received.append(argument)
 
         def give(machine: Any) -> Any:
-            return value
+            return self.value
 
         def decline(machine: Any) -> None:
             error = self.error("declined")
-            error.value = value
+            error.value = self.value
             raise error
 
         take.__annotations__["argument"] = give.__annotations__["return"] = kind
@@ -67,15 +70,20 @@ class Release:
             self.received.append(argument)
 
         async def give_remotely(_: Any) -> Any:
-            return value
+            return self.value
 
         async def stream(_: Any) -> Any:
-            yield value
+            yield self.value
 
         take_remotely.__annotations__["argument"] = give_remotely.__annotations__["return"] = kind
         stream.__annotations__["return"] = GenericAlias(AsyncIterator, kind)
         methods = {"take": take_remotely, "give": give_remotely, "stream": stream}
         self.served: Any = type("Served", (), {name: tercet.remote(each) for name, each in methods.items()})
+
+    @property
+    def value(self) -> Any:
+        """A new copy, because one crossing may complete a value in place, and so hide a fault of the next."""
+        return deepcopy(self._value)
 
 
 async def send_argument(db: tercet.Client, active: Release, own: Release) -> list[Any]:
@@ -193,8 +201,12 @@ def test_table_has_every_module_that_compares_types_or_decodes_a_users_type_in_a
     assert found == {module for crossing in CROSSINGS.values() for module in crossing.modules.split()}
 
 
-def cross_all(active_type: Typed, own_type: Typed) -> set[str]:
-    """Check each crossing, and return those over which the value has arrived."""
+def cross_all(active_type: Typed, own_type: Typed, *, adds_only_defaults: bool = False) -> set[str]:
+    """Check each crossing, and return those over which the value has arrived.
+
+    Args:
+        adds_only_defaults: An attribute that only one side has is at its default, so it may be dropped.
+    """
     active = Release(active_type)
     own = Release(own_type)  # a caller finds the class of an error that was defined last
     arrived = set()
@@ -210,8 +222,9 @@ def cross_all(active_type: Typed, own_type: Typed) -> set[str]:
                 except tercet.TercetError:
                     continue
                 sent = own.value if name.endswith("argument") else active.value
+                may_ignore = crossing.may_ignore or adds_only_defaults
                 for value in values:
-                    assert arrives_equal(sent, value, may_ignore=crossing.may_ignore), (name, sent, value)
+                    assert arrives_equal(sent, value, may_ignore=may_ignore), (name, sent, value)
                     arrived.add(name)
 
     tercet.SimulatedWorld(1, members=1, machines=[active.machine]).run(test)
@@ -266,3 +279,86 @@ def test_value_arrives_equal_or_is_refused(examples: int) -> None:
         cross_all(*pair)
 
     check()
+
+
+def store_all(old_type: Typed, new_type: Typed) -> set[str]:
+    """Check each place in which a value waits for the next release, and return those that keep it."""
+    kept = set()
+    for place in (*VALUE_PLACES, "job"):
+        writer = Store(place, deepcopy(old_type))
+        reader = Store(place, new_type)
+        harness = Harness(writer.machine)
+        assert writer.write(harness) is None
+        if not harness.deploy(reader.machine):
+            [value] = reader.read(harness, writer)
+            assert arrives_equal(old_type.value, value), (place, old_type.value, value)
+            kept.add(place)
+    return kept
+
+
+class Made(NamedTuple):
+    """A record in two releases, and the way in which each has made its value."""
+
+    way: str
+    kind: str
+    other_kind: str
+    other_default: int = 2
+    other_names: str = "ab"
+    wrapper: str = "nothing"
+
+    def pair(self) -> tuple[Typed, Typed]:
+        wrap = WRAPPERS[self.wrapper]
+        first = made(self.kind, self.way, "ab", default=1)
+        return wrap(first), wrap(made(self.other_kind, self.way, self.other_names, self.other_default))
+
+
+@st.composite
+def made_records(draw: st.DrawFn) -> Made:
+    kind = draw(st.sampled_from(list(KINDS)))
+    # A receiver whose type cannot hold ``UNSET`` gives such an attribute of a result its default.
+    other_kinds = st.sampled_from([other for other in KINDS if (other == "unset") == (kind == "unset")])
+    return Made(
+        way=draw(st.sampled_from(WAYS)),
+        kind=kind,
+        other_kind=draw(st.just(kind) | other_kinds),
+        other_default=draw(st.sampled_from([2, 1])),
+        other_names=draw(st.sampled_from(["ab", "abc"])),
+        wrapper=draw(st.sampled_from(["nothing", "optional", "list", "dict", "dataclass", "model"])),
+    )
+
+
+@pytest.mark.parametrize("examples", [costly(4), nightly(500)])
+def test_record_arrives_as_it_was_made_or_is_refused(examples: int) -> None:
+    reached = set()
+
+    @settings(max_examples=examples, deadline=None)
+    @given(made_records())
+    @example(Made("constructor", "without init", "without init"))
+    @example(Made("partial JSON", "dataclass", "dataclass", wrapper="list"))
+    @example(Made("unset fields", "model", "model"))
+    def check(record: Made) -> None:
+        places = cross_all(*record.pair(), adds_only_defaults=True) | store_all(*record.pair())
+        reached.update((record.way, place) for place in places)
+
+    check()
+    places = {*CROSSINGS, *VALUE_PLACES} - {"key of spread"}  # a record cannot be a key
+    assert reached >= {(way, place) for way in WAYS for place in places}
+
+
+@pytest.mark.costly
+def test_integer_that_a_float_would_round_stays_an_integer_except_in_an_argument() -> None:
+    large = WRAPPERS["dataclass"](Typed(int, 2**53 + 1))
+    rounding = WRAPPERS["dataclass"](Typed(float, 0.5))
+    assert cross_all(large, rounding) == set(CROSSINGS) - {"key of spread", "argument", "remote argument"}
+    assert not cross_all(rounding, large) & {"argument", "remote argument"}
+    assert store_all(large, rounding) == {*VALUE_PLACES, "job"}
+
+
+@pytest.mark.costly
+def test_unknown_flag_in_the_key_of_a_dict_stops_an_argument_and_a_job() -> None:
+    def counts(names: str) -> Typed:
+        flag = enum(names, IntFlag)
+        return Typed(GenericAlias(dict, (flag, int)), {list(flag)[-1]: 1})
+
+    assert not cross_all(counts("A"), counts("A B")) & {"argument", "remote argument"}
+    assert "job" not in cross_all(counts("A B"), counts("A"))

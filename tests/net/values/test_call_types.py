@@ -45,7 +45,7 @@ def with_default(default: int) -> Any:
 
 
 def digest(parameter: Any, result: Any = None, name: str = "value") -> int:
-    return CallTypes({name: shape_with_defaults(parameter)}, shape_of(result)).digest
+    return CallTypes({name: shape_with_defaults(parameter)}, shape_of(result)).names_digest
 
 
 @pytest.mark.parametrize(("parameter", "has_records"), [(dict[str, STATE], False), (list[record()], True)])

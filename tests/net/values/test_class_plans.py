@@ -48,10 +48,10 @@ def test_decoded_models_share_no_object() -> None:
     decode = Codec(Card, "card").decode
     first = decode(encode({}))
     first.tags.clear()
-    first.model_fields_set.clear()
+    first.model_fields_set.add("number")
     second = decode(encode({}))
     assert second.tags == ["new"]
-    assert second.model_fields_set == {"number", "kind", "tags"}
+    assert second.model_fields_set == set()
 
 
 def test_omitting_defaults_does_not_change_the_argument() -> None:

@@ -15,7 +15,9 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.net.values.call_types import reduced
+from tercet.net.values.models import create_decoder
 from tercet.net.values.names import ANY, misreading, receiving_parameters
+from tercet.net.values.sender_values import keeping_large_integers
 from tercet.net.values.shape import Shape, shape_of
 
 from tests.support.net.statemachine.edits import WRAPPERS, enum
@@ -27,19 +29,29 @@ def problem(writer: Any, reader: Any) -> str:
     return misreading("value", reduced(shape_of(writer)), reduced(shape_of(reader)))
 
 
+def decoders_of(kind: Any) -> dict[Any, Any]:
+    return {
+        msgspec.json: create_decoder(msgspec.json.Decoder, kind),
+        msgspec.msgpack: keeping_large_integers(create_decoder(msgspec.msgpack.Decoder, kind), kind),
+    }
+
+
 @pytest.mark.parametrize("wrapper", ["nothing", costly("dict"), nightly("dataclass"), nightly("tuple")])
 def test_value_of_each_type_arrives_equal_in_each_other_type_or_is_refused(wrapper: str) -> None:
     values = [WRAPPERS[wrapper](typed) for typed in chain(*FAMILIES)]
     shapes = [reduced(shape_of(typed.kind)) for typed in values]
+    decoders = [decoders_of(typed.kind) for typed in values]
     counts = Counter[str]()
-    for (sent, writer), (other, reader) in product(zip(values, shapes, strict=True), repeat=2):
+    for (sent, writer, _), (other, reader, by_codec) in product(
+        zip(values, shapes, decoders, strict=True), repeat=2
+    ):
         if misreading("value", writer, reader):
             assert sent is not other
             counts["compared"] += 1
             continue
-        for codec in (msgspec.json, msgspec.msgpack):
+        for codec, decode in by_codec.items():
             try:
-                received = codec.decode(codec.encode(sent.value), type=other.kind)
+                received = decode(codec.encode(sent.value))
             except msgspec.ValidationError:
                 counts["undecodable"] += 1
                 continue

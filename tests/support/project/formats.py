@@ -87,7 +87,8 @@ EXEMPT = {
     "uses the definitions of other modules": """net/real/disk net/server/diagnostics/ net/world
         net/server/services/machine_ net/statemachine/admin/backup_rows net/statemachine/admin/inspection
         net/statemachine/admin/job_descriptions net/statemachine/admin/key_selection
-        net/statemachine/admin/preview net/statemachine/classes/method_info""",
+        net/statemachine/admin/preview net/statemachine/classes/method_info net/values/large_integers
+        net/values/sender_values""",
 }
 #: By their modules, the types of the part "machines" that a call between processes also sends, as bytes.
 _SENT_IN_CALLS = {"statemachine.errors": "_Exception", "values.call_types": "Description"}

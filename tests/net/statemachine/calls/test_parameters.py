@@ -229,7 +229,7 @@ def test_repeat_skips_a_release_whose_names_are_ambiguous() -> None:
 def test_key_of_0_2_has_the_arguments_as_they_were_sent() -> None:
     harness = Harness(shop("a: int, b: int"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(harness.definition.methods["buy"].types, "digest", 0)
+        patch.setattr(harness.definition.methods["buy"].types, "names_digest", 0)
         first = keyed_call_by_name(harness, "[2, 1]")
     assert typed_call(harness, shop("b: int, a: int").buy, 2, 1, idempotency_key="a") == first
 

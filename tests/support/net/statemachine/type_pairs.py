@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import msgspec
+import pydantic
 
 from tercet.net.values.records import record_of
 
@@ -19,6 +20,7 @@ _TEXT = enum({"ABCD": "abcd"})
 _LEVEL = enum("A B", IntEnum)
 
 SCALARS = [
+    Typed(int, 2**53 + 1), Typed(float, -0.0),
     Typed(int, 1), Typed(float, 1.5), Typed(bool, True), Typed(str, "abcd"), Typed(str, "12"),
     Typed(str, "2020-01-02"), Typed(bytes, b"abc"), Typed(bytes, bytes(16)), Typed(Decimal, Decimal("1.10")),
     Typed(date, date(2020, 1, 2)), Typed(datetime, datetime(2020, 1, 2, tzinfo=UTC)),
@@ -59,7 +61,7 @@ FAMILIES = [SCALARS, COLLECTIONS, ENUMS, RECORDS]
 
 
 def arrives_equal(sent: Any, received: Any, *, may_ignore: bool = True) -> bool:
-    """Compare two values by their names and types, whatever their classes.
+    """Compare two values by their names, types and set fields, whatever their classes and their ``__eq__``.
 
     Args:
         may_ignore: The receiver may lack attributes, and names for the bits of a flag.
@@ -68,6 +70,9 @@ def arrives_equal(sent: Any, received: Any, *, may_ignore: bool = True) -> bool:
         if isinstance(sent, Flag) and isinstance(received, IntFlag) and received.name is None:
             return may_ignore and sent.value == received.value
         return _name_of(sent) == _name_of(received)
+    are_models = isinstance(sent, pydantic.BaseModel) and isinstance(received, pydantic.BaseModel)
+    if are_models and received.model_fields_set != sent.model_fields_set & type(received).model_fields.keys():
+        return False
     sent, received = _with_names(sent), _with_names(received)
     if isinstance(sent, dict) and isinstance(received, dict):
         is_subset = sent.keys() <= received.keys() or (may_ignore and received.keys() <= sent.keys())
@@ -78,8 +83,11 @@ def arrives_equal(sent: Any, received: Any, *, may_ignore: bool = True) -> bool:
         return len(sent) == len(received) and all(
             arrives_equal(*pair, may_ignore=may_ignore) for pair in pairs
         )
-    are_numbers = {type(sent), type(received)} == {int, float}
-    return (type(sent) is type(received) or are_numbers) and sent == received
+    if {type(sent), type(received)} == {int, float}:
+        return bool(sent == received)  # Python compares these exactly
+    if isinstance(sent, set) and isinstance(received, set):
+        return sorted(map(repr, sent)) == sorted(map(repr, received))
+    return type(sent) is type(received) and repr(sent) == repr(received)
 
 
 def _name_of(value: Any) -> tuple[str, Any]:
@@ -90,4 +98,6 @@ def _name_of(value: Any) -> tuple[str, Any]:
 
 def _with_names(value: Any) -> Any:
     record = record_of(type(value))
-    return value if record is None else {name: getattr(value, name) for name in record.names}
+    if record is None:
+        return value
+    return {name: getattr(value, name) for name in record.names}

@@ -1,0 +1,201 @@
+"""A stored Pydantic model keeps its unset fields, and only a reader with a model sees which they are."""
+
+from __future__ import annotations
+
+from itertools import count
+from types import GenericAlias
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+
+import tercet
+from tercet.core.mvcc.incremental import finish
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.server.services.machine_events import _read_events
+from tercet.net.statemachine.admin.inspection import inspect
+from tercet.net.values.codec import Codec, encode, to_json
+from tercet.net.values.models import create_decoder
+from tercet.net.values.unset_fields import UNSET_KEY, json_without_marks
+
+from tests.support.net.statemachine.callers import typed_call
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.releases import Table, conversion, deploy, release, run
+
+
+def patch(*names: str) -> Any:
+    fields: Any = dict.fromkeys(names, (str | None, None))
+    return pydantic.create_model("Patch", **fields)
+
+
+Patch = patch("name", "email")
+
+
+class Users(tercet.StateMachine):
+    drafts: tercet.Table[int, Patch]  # type: ignore[valid-type]
+    events = (Patch,)
+
+    @tercet.command
+    def keep(self, draft: Patch) -> Patch:  # type: ignore[valid-type]
+        self.drafts[1] = draft
+        self.emit(draft)
+        self.set_timer("again", 3600, self.keep, draft)
+        return draft
+
+    @tercet.query
+    def get(self) -> Patch:  # type: ignore[valid-type]
+        return self.drafts[1]
+
+
+def with_draft(draft: Any) -> Harness:
+    harness = Harness(release({"data": Table[int, type(draft)]}))
+    assert run(harness, lambda shop: shop.data.update({1: draft})) is None
+    return harness
+
+
+def changes(harness: Harness) -> Any:
+    return run(harness, lambda shop: shop.data[1].model_dump(exclude_unset=True))
+
+
+def test_model_is_encoded_with_every_field_and_then_names_the_unset_ones() -> None:
+    assert to_json(Patch(name="ann")) == b'{"name":"ann","email":null,"tercet:unset":{"email":true}}'
+    assert to_json(Patch(name="ann", email=None)) == b'{"name":"ann","email":null}'
+
+
+def test_assigning_the_default_sets_a_stored_field() -> None:
+    harness = with_draft(Patch(name="ann"))
+    run(harness, lambda shop: setattr(shop.data[1], "email", None))
+    assert changes(harness) == {"name": "ann", "email": None}
+
+
+def test_added_field_is_unset_in_a_stored_model() -> None:
+    harness = with_draft(Patch(name="ann", email=None))
+    deploy(harness, release({"data": Table[int, patch("name", "email", "phone")]}))
+    assert changes(harness) == {"name": "ann", "email": None}
+    harness.rewrite()
+    assert changes(harness) == {"name": "ann", "email": None}
+
+
+@pytest.mark.parametrize("given", [{}, {"email": None}])
+def test_hidden_field_stays_set_or_unset_while_an_earlier_class_writes(given: dict[str, Any]) -> None:
+    harness = with_draft(Patch(name="ann", **given))
+    deploy(harness, release({"data": Table[int, patch("name")]}))
+    run(harness, lambda shop: setattr(shop.data[1], "name", "bob"))
+    deploy(harness, release({"data": Table[int, Patch]}))
+    assert changes(harness) == {"name": "bob", **given}
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, {}), ({"email": None}, {"mail": None})])
+def test_conversion_keeps_the_unset_fields_without_seeing_them(given: Any, expected: Any) -> None:
+    def rename(old: dict[str, Any]) -> dict[str, Any]:
+        assert old == {"name": None, "email": None}
+        return {"name": old["name"], "mail": old["email"]}
+
+    renamed = patch("name", "mail")
+    harness = with_draft(Patch(**given))
+    deploy(harness, release({"data": Table[int, renamed]}, 2, rename=conversion(renamed, 2, rename)))
+    assert changes(harness) == expected
+
+
+def test_upgrade_gets_only_the_fields() -> None:
+    former = []
+    harness = with_draft(Patch())
+    deploy(harness, release({}, 2, upgrade=lambda shop, version: former.append(shop.former_value("data"))))
+    assert former == [{1: {"name": None, "email": None}}]
+
+
+def test_validating_decoder_keeps_the_unset_fields() -> None:
+    decode = create_decoder(msgspec.json.Decoder, Patch, validate=True)
+    assert decode(to_json(Patch(name="ann"))).model_fields_set == {"name"}
+
+
+def test_reader_without_a_type_gets_only_the_fields() -> None:
+    plain = {"name": None, "email": None}
+    assert create_decoder(msgspec.json.Decoder, Any)(to_json(Patch()).decode()) == plain
+    assert Codec(Any, "draft").decode(encode(Patch())) == plain
+
+
+def test_text_that_looks_like_a_mark_is_kept() -> None:
+    name = f',"{UNSET_KEY}":{{}}'
+    text = to_json(Patch(name=name)).decode()
+    assert msgspec.json.decode(json_without_marks(text)) == {"name": name, "email": None}
+
+
+def test_model_with_unset_fields_can_be_in_a_set() -> None:
+    frozen = pydantic.create_model("Patch", __config__={"frozen": True}, name=(str, ""))
+    [decoded] = Codec(GenericAlias(set, frozen), "drafts").decode(encode({frozen()}))
+    assert not decoded.model_fields_set
+
+
+def echo(kind: Any) -> Any:
+    def put(shop: Any, value: Any) -> Any:
+        return [value.id, sorted(getattr(value, "model_fields_set", ()))]
+
+    put.__annotations__["value"] = kind
+    return release({}, put=tercet.command(put))
+
+
+def test_argument_keeps_an_unset_field_from_a_factory_and_repeats_one_without_the_mark() -> None:
+    kind = pydantic.create_model("Order", id=(int, pydantic.Field(default_factory=count().__next__)))
+    machine = echo(kind)
+    harness = Harness(machine)
+    order: Any = kind()
+    assert typed_call(harness, machine.put, order, idempotency_key="a") == [order.id, []]
+    assert typed_call(harness, machine.put, kind(id=order.id), idempotency_key="a") == [order.id, []]
+
+
+@pytest.mark.parametrize("default", [2, pydantic.Field(default_factory=lambda: 2)])
+def test_unset_field_of_an_argument_has_the_default_of_the_caller_also_in_a_repeat(default: Any) -> None:
+    old = pydantic.create_model("Order", id=(int, 1))
+    harness = Harness(echo(pydantic.create_model("Order", id=(int, default))))
+    for _ in range(2):
+        assert typed_call(harness, echo(old).put, old(), idempotency_key="a") == [1, []]
+
+
+def test_argument_may_not_grow_without_limit_by_the_defaults_of_its_caller() -> None:
+    def orders(default: str) -> Any:
+        return GenericAlias(list, pydantic.create_model("Order", note=(str, default)))
+
+    old = orders("x" * (64 << 10))
+    outcome = typed_call(Harness(echo(orders(""))), echo(old).put, [{}] * 65)
+    assert "bytes of other defaults" in outcome.message
+
+
+def test_argument_has_no_mark_for_a_class_that_is_no_model() -> None:
+    old = pydantic.create_model("Order", id=(int, pydantic.Field(default_factory=lambda: 1)))
+    strict = msgspec.defstruct("Order", [("id", int, 2)], forbid_unknown_fields=True)
+    assert typed_call(Harness(echo(strict)), echo(old).put, old()) == [1, []]
+
+
+def test_unset_in_an_argument_cannot_become_a_default() -> None:
+    old = msgspec.defstruct("Order", [("id", int | msgspec.UnsetType, msgspec.UNSET)])
+    harness = Harness(echo(msgspec.defstruct("Order", [("id", int, 2)])))
+    assert "has UNSET for id" in typed_call(harness, echo(old).put, old()).message
+    assert typed_call(harness, echo(old).put, old(1)) == [1, []]
+
+
+def test_operator_sees_only_the_fields() -> None:
+    harness = Harness(Users)
+    assert harness.call("keep", {"name": "ann"}) == {"name": "ann", "email": None}
+    for part in {"field": "drafts"}, {"part": "TIMERS"}, {"part": "EVENTS"}:
+        request = rpc.InspectRequest(machine="users", **part)
+        shown = str(finish(inspect(harness.member.custom.groups, request)))
+        assert "email" in shown and UNSET_KEY not in shown
+
+
+def test_subscriber_without_classes_gets_only_the_fields() -> None:
+    harness = Harness(Users)
+    harness.call("keep", {"name": "ann"})
+    reply = finish(_read_events(rpc.EventsRequest(machine="users"), harness.member))
+    [event] = rpc.EventsResponse.FromString(b"".join(reply.parts)).events
+    assert event.data == '{"name":"ann","email":null}'
+
+
+def test_query_by_name_gets_only_the_fields() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=60) as db:
+            await db.call(Users.keep, Patch(name="ann"))
+            assert await db.call("users.get") == {"name": "ann", "email": None}
+
+    tercet.SimulatedWorld(1, members=1, machines=[Users]).run(test)
