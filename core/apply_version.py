@@ -43,9 +43,9 @@ LOGOUTS: Final = 13
 #: The versions that this build can apply. Only those on which code branches have a name.
 #: The others only keep older builds out of a cluster, because those lack a feature that this build has at
 #: every version: batched commands with ``idempotency_key`` or ``held`` (5), job tables (6), the check of
-#: stored enums (7), the rows of job controls (8), the sum of a backend's checksums (9), and the leader's
-#: notice to a follower that lags (10).
-SUPPORTED: Final = range(INITIAL, 13 + 1)
+#: stored enums (7), the rows of job controls (8), the sum of a backend's checksums (9), the leader's notice
+#: to a follower that lags (10), and the unset fields of stored models (14).
+SUPPORTED: Final = range(INITIAL, 14 + 1)
 #: The version that introduced each command that ``INITIAL`` lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
 INTRODUCED_IN: Final[dict[int, int]] = {Command.RAISE_REVISION: RAISED_REVISION, Command.LOG_OUT: LOGOUTS}
