@@ -270,7 +270,7 @@ class _Procedure:
         source = self._rng.choice([name for name in cluster.names if name != cluster.leader()])
         backup = await self._back_up_lagging_member(source)
         accounts = _accounts_of(self._machine_of(source))
-        bump = self._rng.choice((0, _REVISION_BUMP))
+        bump = _REVISION_BUMP if cluster.peers else self._rng.choice((0, _REVISION_BUMP))  # nodes require one
         await self._wipe_and_restore_all(backup, bump)
         # The first start converts the directory from etcd's layout, which must survive a power cut.
         with self._injecting("crash-at-disk", source, amount=self._rng.randint(1, 40)):

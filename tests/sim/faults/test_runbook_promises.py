@@ -35,7 +35,7 @@ _serve_reverse = Peers._serve_reverse
 _report_restore = RpcClient._report_restore
 
 
-def run(runbook: str, seed: int) -> RunResult:
+def run(runbook: str, seed: int, *, has_peers: bool = False) -> RunResult:
     plan = seeded_plan(
         seed=seed,
         pause_ms=1000,
@@ -44,7 +44,7 @@ def run(runbook: str, seed: int) -> RunResult:
         workloads=("register",),
         schedule=(),
         runbook=runbook,
-        has_peers=runbook in PEERS_RUNBOOKS,
+        has_peers=has_peers or runbook in PEERS_RUNBOOKS,
     )
     return run_plan(plan)[0]
 
@@ -67,6 +67,12 @@ def test_runbook_keeps_its_promises(runbook: str) -> None:
     outcome = run(runbook, 1)
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired  # the plan has no others
+
+
+@pytest.mark.costly
+def test_restore_runbook_keeps_its_promises_with_peers() -> None:
+    outcome = run("restore", 1, has_peers=True)
+    assert outcome.verdict == "valid", outcome.reason
 
 
 def keep_only_committed(own_id: int, state: HardState, entries: tuple[Entry, ...], *others: Any) -> Any:

@@ -305,14 +305,16 @@ async def test_client_follows_restores_of_a_cluster_that_a_fast_clock_has_founde
     for clock in clocks:
         clock.jump(-YEAR_NS)
     backup = await site.back_up(nodes[0])
-    cluster = ",".join(f"{node.name}={node.url}" for node in nodes)
+    flags = "--initial-cluster " + ",".join(f"{node.name}={node.url}" for node in nodes)
+    if len(nodes) > 1:
+        flags += " --bump-revision 1000 --mark-compacted"
     async with site.connect(nodes[0]) as client:
         for _ in range(2):
             await client.put("key", "lost")
             date = site.raft_node(nodes[0]).incarnation.created_at
             await trio.sleep(1)
             for node in nodes:
-                await site.restore(node, backup, f"--initial-cluster {cluster}")
+                await site.restore(node, backup, flags)
             site.lost_ids.clear()
             await site.start(*nodes)
             assert await client.get("key") is None

@@ -187,16 +187,11 @@ async def test_numbers_follow_a_revision_that_is_ahead_unless_it_has_over_14_dig
 
 
 @pytest.mark.parametrize(
-    ("version", "bump", "expected"),
-    [
-        (RAISED_EVENTS, BUMP, [BUMP + 4, 2 * BUMP + 6]),
-        (RAISED_EVENTS - 1, BUMP, [BUMP + 4]),
-        (RAISED_EVENTS, 0, [3]),
-    ],
+    ("version", "expected"), [(RAISED_EVENTS, [BUMP + 4, 2 * BUMP + 6]), (RAISED_EVENTS - 1, [BUMP + 4])]
 )
 @simulated
 async def test_restore_of_several_voters_skips_as_many_numbers_as_revisions(
-    site: Deployment, version: int, bump: int, expected: list[int]
+    site: Deployment, version: int, expected: list[int]
 ) -> None:
     nodes = site.add("ab")
     for node in nodes:
@@ -208,8 +203,7 @@ async def test_restore_of_several_voters_skips_as_many_numbers_as_revisions(
     await site.until(lambda: site.raft_node(nodes[0]).machine.apply_version.active == version)
     await book(site, nodes[0], "saved", "saved")
     flags = "--initial-cluster " + ",".join(f"{node.name}={node.url}" for node in nodes)
-    if bump:
-        flags += f" --bump-revision {bump} --mark-compacted"
+    flags += f" --bump-revision {BUMP} --mark-compacted"
     for number in expected:
         backup = await site.back_up(nodes[0])
         for node in nodes:
