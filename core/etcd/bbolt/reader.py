@@ -138,12 +138,17 @@ class Bucket:
             yield leaf
 
     def last_key(self) -> bytes:
-        """Return the greatest key, or b"" if there is none. It reads one page for each level of the tree."""
+        """Return the greatest key, or b"" if there is none."""
+        return self.last_item()[0]
+
+    def last_item(self) -> tuple[bytes, bytes]:
+        """Return the greatest key and its value, or b"" twice. It reads one page for each level."""
         page = self._database.page(self._root_page) if self._root_page else self._inline_page
         number = self._root_page
         for _ in range(_DEPTH_MAX):
             if _page_type(page) == LEAF:
-                return max(_decode_leaf(page).keys, default=b"")
+                leaf = _decode_leaf(page)
+                return max(zip(leaf.keys, leaf.values, strict=True), default=(b"", b""))
             if _page_type(page) != BRANCH:
                 break
             number = _children(page, number)[-1]
