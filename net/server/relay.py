@@ -107,8 +107,7 @@ class Relay:
             user = self._authenticator.identify(credentials)
         except RpcError:
             return ""
-        # A JWT survives a new password. As for keys, any later change to users or roles outdates it.
-        return user.name if user.revision >= self._authenticator.auth.revision else ""
+        return user.name if self._authenticator.has_current_password(user) else ""
 
     async def run(self) -> None:
         """Keep the links alive until cancelled."""

@@ -70,6 +70,8 @@ class Authenticator:
         self._clock = clock
         self._client_cert_auth = client_cert_auth
         self._changed = WaitList()
+        #: By user: its password's hash, and the auth revision at which this member has first noticed that.
+        self._passwords: dict[str, tuple[bytes, int]] = {}
         self._last_version = self.permissions_version
         replica.on_applied.append(self._on_applied)
         replica.on_installed.append(lambda _: self._on_applied())
@@ -140,6 +142,21 @@ class Authenticator:
         if isinstance(call, RequestRecord):
             call.user = user.name
         return user
+
+    def has_current_password(self, user: Identity) -> bool:
+        """Return whether a login is known to be no older than its password. A JWT survives a new one.
+
+        The store does not record when a password was set. So a JWT may have to be renewed once for nothing.
+        """
+        auth = self.auth
+        account = auth.users.get(user.name)
+        if account is None:
+            return True  # it has no password, and no permission
+        password, noticed_at = self._passwords.get(user.name, (None, 0))
+        if password != account.password:
+            noticed_at = auth.revision
+            self._passwords[user.name] = (account.password, noticed_at)
+        return user.revision >= noticed_at
 
     def is_known(self, metadata: Mapping[str, str], common_name: str) -> bool:
         """Return whether auth is disabled, or the applied state accepts these credentials of a request."""

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.core.rpc_errors import AUTH_OLD_REVISION, RpcRejected, Status
 from tercet.net.client.remote.directory import Directory
 from tercet.net.config.command_line import parse
 from tercet.net.world import World
@@ -397,3 +397,43 @@ def test_calls_continue_while_both_ends_can_log_in_again(certificates: Certifica
         assert worker.started == 2 * TOKEN_SECONDS
 
     with_auth(certificates, test, tokens=tokens)
+
+
+def test_changes_to_other_users_and_roles_end_no_login(certificates: Certificates) -> None:
+    async def test(cluster: Cluster) -> None:
+        await cluster.allow(*PERMISSIONS)
+        worker = Worker("w")
+        async with cluster.connect() as db, cluster.connect() as callee, callee.serve(worker, "w", ttl=600):
+            await db.at("w").call(Worker.work, 0)
+            tokens = (db._rpc.metadata, callee._rpc.metadata)
+            await cluster.admin("RoleAdd", name="other")
+            await cluster.admin("UserChangePassword", name="root", password="root")
+            await trio.sleep(1.5)
+            await db.at("w").call(Worker.work, 0)
+            assert (db._rpc.metadata, callee._rpc.metadata) == tokens
+
+    with_auth(certificates, test, tokens=JWT)
+
+
+def test_call_repeats_a_login_that_has_crossed_a_change(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(cluster: Cluster) -> None:
+        await cluster.allow(*PERMISSIONS)
+        async with cluster.connect() as db, cluster.root.serve(Worker("w"), "w", ttl=600):
+            await db.at("w").call(Worker.work, 0)
+            await cluster.admin("UserChangePassword", name="reader", password="reader")
+            await trio.sleep(1.5)
+            clock = cluster.world.clock
+            changes_end_at = clock.monotonic() + 1
+            log_in = db._rpc.log_in
+
+            async def log_in_during_changes() -> None:
+                if clock.monotonic() < changes_end_at:
+                    raise AUTH_OLD_REVISION.fresh()
+                await log_in()
+
+            monkeypatch.setattr(db._rpc, "log_in", log_in_during_changes)
+            assert await db.at("w").call(Worker.work, 0) == "w"
+
+    with_auth(certificates, test)
