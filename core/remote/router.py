@@ -423,7 +423,7 @@ class Router:
         identify = cache(self._identify)  # the paths of an endpoint share their token
         for path in list(self.paths.values()):
             for port, end in ((path.caller, path.caller_credentials), (path.callee, path.callee_credentials)):
-                if port is None or end is None or not end.user or end.has_ended:
+                if port is None or end is None or end.has_ended:
                     continue
                 if identify(port.token, port.common_name) != end.user:
                     end.has_ended = True

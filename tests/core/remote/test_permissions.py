@@ -7,7 +7,7 @@ import pytest
 from tercet.core.auth.values import READ, READWRITE, WRITE
 from tercet.core.remote.frames import Outcome
 from tercet.core.remote.keys import call_prefix, key_prefix, service_prefix
-from tercet.core.remote.packets import HANG_UP, OPEN, RESET, Cause, Close, Open, packet
+from tercet.core.remote.packets import HANG_UP, OPEN, RESET, RETIRE, Cause, Close, Open, packet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from tests.support.core.remote.network import SERVICE, Attempt, Network
@@ -141,6 +141,60 @@ def test_valid_login_keeps_its_circuit(network: Network) -> None:
     network.users.grant("p1", b"other/", READ)
     network.run(2)
     assert call(network).call.circuit is first.call.circuit
+
+
+def test_disabling_authentication_keeps_a_circuit(network: Network) -> None:
+    first = call(network)
+    network.users.apply("AuthDisable", rpc.AuthDisableRequest())
+    network.users.tokens.clear()
+    network.run(2)
+    assert call(network).call.circuit is first.call.circuit
+
+
+def test_certificate_keeps_its_circuit(network: Network) -> None:
+    [socket] = network.processes[0].sockets.values()
+    vars(socket.other.link)["common_name"] = "p0"
+    network.processes[0].user = ""
+    first = call(network)
+    network.run(2)
+    assert call(network).call.circuit is first.call.circuit
+
+
+@pytest.mark.parametrize("token", ["p1", FUTURE_TOKEN])
+def test_another_token_does_not_prolong_a_login(network: Network, token: str) -> None:
+    caller, callee = network.processes
+    running = call(network, waits=True)
+    [link] = caller.sockets
+    caller.write(link, packet(OPEN, 7, Open(callee.endpoint.id, "Other", token)))
+    network.users.tokens.remove("p0")
+    network.run(2)
+    assert running.call.circuit.is_retired
+
+
+def test_ended_login_retires_a_circuit_once(network: Network) -> None:
+    call(network, waits=True)
+    received: list[bytes] = []
+    network.processes[0].on_read = lambda link, data: received.append(data)
+    network.users.tokens.remove("p0")
+    network.run(4)
+    assert [packet.kind for packet in packets_in(b"".join(received))].count(RETIRE) == 1
+
+
+def test_ended_login_closes_a_circuit_that_is_not_open_yet(network: Network) -> None:
+    caller, callee = network.processes
+    network.stall(callee, network.members[-1])
+    attempt = caller.call(callee)
+    network.settle()
+    network.users.tokens.remove("p0")
+    network.run(2)
+    assert (attempt.outcome, attempt.call.value) == (Outcome.NOT_SENT, b"its login has ended")
+
+
+def test_only_a_member_retires_a_circuit_at_its_callee(network: Network) -> None:
+    caller = network.processes[0]
+    [link] = caller.sockets
+    caller.write(link, packet(RETIRE, call(network).call.circuit.id))
+    assert call(network).outcome is Outcome.RETURNED
 
 
 def test_enabling_authentication_ends_an_anonymous_circuit(network: Network) -> None:
