@@ -162,6 +162,15 @@ async def test_other_key_with_the_lease_of_an_instance_is_no_instance(env: Recip
         assert await env.db.registry("api").instances() == {"a": ""}
 
 
+@recipe_test
+async def test_instance_is_listed_on_both_sides_of_a_proxy_with_a_namespace(env: RecipeEnv) -> None:
+    async with env.db.registry("api").register("a"):
+        entry = await env.db.entry("api/a")
+        assert entry is not None
+        await env.client.put(b"namespace/api/a", b"", lease=entry.lease)  # as that proxy would store it
+        assert await env.db.registry("namespace/api").instances() == {"a": ""}
+
+
 def test_copy_drops_a_key_that_is_no_longer_included() -> None:
     def put(key: bytes, lease: int) -> Any:
         return SimpleNamespace(kind="put", kv=SimpleNamespace(key=key, value=b"", lease=lease))
