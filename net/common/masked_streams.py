@@ -18,7 +18,8 @@ from .user_input import SECRET_IN_BASE64
 _SECRET: Final = re.compile(f"[0-9a-fA-F]{{48,}}|{SECRET_IN_BASE64}")
 #: A message may shorten or wrap a secret, or change its case, so it is recognized by any one of its pieces.
 _PIECE: Final = re.compile(r"[a-z0-9]{12}")
-_WORD: Final = re.compile(r"[A-Za-z0-9]{12,}")
+#: Without the letter of a preceding escape sequence, so that JSON stays valid. No secret starts with one.
+_WORD: Final = re.compile(r"(?!(?<=\\)[nrt])[A-Za-z0-9]{12,}")
 _FLAG_NAME: Final = re.compile(r"^--?[\w-]+=")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import json
 import os
 import socket
 import subprocess
@@ -50,6 +51,11 @@ def test_secret_is_masked_however_a_message_shows_it(secret: str, form: str) -> 
         for shown in (printed(text, [argument]), printed(text, [], {"ETCDCTL_CACERT": argument})):
             assert "***" in shown
             assert not any(secret[start : start + 12].lower() in shown.lower() for start in range(60))
+
+
+def test_masked_json_stays_valid() -> None:
+    line = json.dumps([f"\n{SECRET}", f"C:\\{SECRET}"])
+    assert json.loads(printed(line, [SECRET])) == ["\n***", "C:\\***"]
 
 
 def test_other_hashes_are_shown(tmp_path: Path) -> None:
