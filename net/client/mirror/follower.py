@@ -65,6 +65,7 @@ class Follower:
         self._config = config
         self._draft = Draft(config)
         self._scope = trio.CancelScope()
+        self._ended = trio.Event()
         self._exported_age = ExitStack()
         self._error: TercetError | None = None  # of the last confirmation
         self._loading = Loading(client.world)
@@ -99,6 +100,12 @@ class Follower:
         self._scope.cancel()
         self._exported_age.close()
         self._drop_copy()
+
+    async def aclose(self) -> None:
+        """After ``start``: stop, and wait for the task, even if the caller is cancelled."""
+        self.stop()
+        with trio.CancelScope(shield=True):
+            await self._ended.wait()
 
     async def wait_for_news(self, seconds: float) -> None:
         """Wait for the next state, confirmation or error, or for ``seconds``."""
@@ -164,6 +171,7 @@ class Follower:
                             await self._wait_until_due(rejected_backoff.next_delay())
         finally:
             self.stop()  # the client may have closed first
+            self._ended.set()
 
     def _is_due(self) -> bool:
         """Return whether the next request must be a confirmation."""

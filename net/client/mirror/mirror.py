@@ -71,13 +71,12 @@ class Mirror(Generic[K, V]):
         try:
             await self._follower.latest()
         except BaseException:
-            self._follower.stop()
+            await self._follower.aclose()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._follower.stop()
-        await trio.lowlevel.cancel_shielded_checkpoint()
+        await self._follower.aclose()
 
     @property
     def age(self) -> float:

@@ -10,13 +10,14 @@ CI runs all points of each block on Trio, but for most blocks only a part of the
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 import threading
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -29,12 +30,10 @@ from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
 from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.bridges.trio_thread import TrioThread
 from tercet.net.client.holding import lease
-from tercet.net.client.recipes.spread import participant as spread
-from tercet.net.client.recipes.work import supervisor as work
 from tercet.net.client.rpc import lease as rpc_lease
 from tercet.net.connections.backoff import Backoff
 
-from tests.support.net.client.blocks.member import BOUND, TTL, Member, Ticked, Ticker, member_options
+from tests.support.net.client.blocks.member import BOUND, TTL, Clock, Member, Ticked, Ticker, member_options
 from tests.support.net.client.blocks.runs import (
     Block,
     FailingRun,
@@ -68,6 +67,24 @@ async def _wait_for_task(db: Any, _: object) -> bool:
     return True
 
 
+@asynccontextmanager
+async def _stream_of_own_instance(db: Any) -> AsyncIterator[tercet.Stream[int]]:
+    async with db.serve(Clock(), "block", ttl=TTL), db.at("block").stream(Clock.ticks) as items:
+        yield items
+
+
+@asynccontextmanager
+async def _serve_under_lock(db: Any) -> AsyncIterator[tercet.LockHandle]:
+    async with db.lock("block", ttl=TTL) as lock, db.serve(Clock(), "block", held=lock) as held:
+        yield held
+
+
+_SERVE = Block(
+    lambda db: db.serve(Clock(), "block", ttl=TTL),
+    on_loss="raises",
+    has_blocking_form=False,
+    shares_tasks=True,
+)
 _SPREAD = Block(
     lambda db: db.spread("block", ["key"], _spread_task, db, ttl=TTL),
     _wait_for_task,
@@ -112,6 +129,16 @@ BLOCKS = {
     "registration": _REGISTRATION,
     "spread": _SPREAD,
     "work": _WORK,
+    "serve": _SERVE,
+    "serve_with_held": replace(_SERVE, open=_serve_under_lock),
+    "serve_without_key": replace(
+        _SERVE,
+        open=lambda db: db.serve(Clock(), ttl=TTL),
+        use=lambda db, _: db.served(Clock),
+        on_loss="recovers",
+    ),
+    "stream": replace(_SERVE, open=_stream_of_own_instance, use=_next_item, on_loss=""),
+    "mirror": Block(lambda db: db.mirror(Ticker.rows)),
     "client_and_work": replace(_WORK, cancels_parent=True, on_loss=""),
     "client_and_spread": replace(_SPREAD, cancels_parent=True, on_loss=""),
     "client_and_lock": replace(_LOCK, cancels_parent=True, on_loss=""),
@@ -124,7 +151,26 @@ BLOCKS = {
         has_blocking_form=False,
     ),
 }
-
+#: The row of each public function that returns a block. A blocking method counts as the async one.
+ROW_OF = {
+    "connect": "client",
+    "connect_sync": "client",
+    "member": "member",
+    "Client.barrier": "barrier",
+    "Client.lease": "lease",
+    "Client.lock": "lock",
+    "Client.mirror": "mirror",
+    "Client.semaphore": "semaphore",
+    "Client.serve": "serve",
+    "Client.spread": "spread",
+    "Client.subscribe": "subscription",
+    "Client.watch": "watch",
+    "Client.work": "work",
+    "Election.campaign": "election",
+    "Queue.take": "job",
+    "Registry.register": "registration",
+    "Target.stream": "stream",
+}
 
 #: CI runs these on every runtime. The bridges treat the other blocks like one of them.
 _TYPICAL_BLOCKS = {"client", "lock", "client_and_lock", "watch"}
@@ -150,8 +196,6 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the client notice a loss, and recover from it, without waiting."""
     monkeypatch.setattr(rpc_lease, "RENEWAL_SECONDS_MAX", 0.05)
     monkeypatch.setattr(Backoff, "next_delay", lambda _: 0.001)
-    monkeypatch.setattr(spread, "PAUSE_SECONDS", 0.001)
-    monkeypatch.setattr(work, "PAUSE_SECONDS", 0.001)
 
 
 def for_each(blocks: Iterable[str], runtimes: Iterable[str], *, stride: int = 1) -> pytest.MarkDecorator:
@@ -213,6 +257,52 @@ def test_loss(setting: Setting, block: Block, runtime: Runtime, share: slice) ->
 @for_each(BLOCKS, ["trio", "timeout", "interrupt"])
 def test_exception(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
     FailingRun(setting, block, runtime, None).execute()
+
+
+def test_every_public_context_manager_has_a_row() -> None:
+    public = {name: getattr(tercet, name) for name in tercet.__all__}
+    classes = {name: value for name, value in public.items() if inspect.isclass(value)}
+    managers = [name for name, kind in classes.items() if {"__aenter__", "__enter__"} & set(dir(kind))]
+    block_types = (*managers, "AbstractAsyncContextManager", "AbstractContextManager")
+    functions = [(name, value) for name, value in public.items() if inspect.isfunction(value)]
+    for name, kind in classes.items():
+        for method, function in inspect.getmembers(kind, inspect.isfunction):
+            if not method.startswith("_"):
+                functions.append((f"{name.removeprefix('Sync')}.{method}", function))
+    blocks = {
+        name
+        for name, function in functions
+        if function.__module__.startswith(("tercet.net.client.", "tercet.net.embed."))
+        and (
+            inspect.isasyncgenfunction(getattr(function, "__wrapped__", None))
+            or str(function.__annotations__.get("return")).partition("[")[0] in block_types
+        )
+    }
+    assert blocks == ROW_OF.keys() and set(ROW_OF.values()) <= BLOCKS.keys()
+
+
+@pytest.mark.parametrize("library", ["trio", "asyncio"])
+@pytest.mark.parametrize("name", ["lock", "semaphore", "election", "job", "serve", "serve_with_held"])
+def test_attributes_of_a_handle_describe_its_key_until_the_exit(
+    setting: Setting, name: str, library: str
+) -> None:
+    async def main() -> None:
+        async with tercet.connect(setting.member.url, timeout=60) as db:
+            async with BLOCKS[name].open(db) as held:
+                [row] = await db.range(prefix=held.key)
+                assert (held.revision, held.lease.id, held.lease.ttl) == (row.create_revision, row.lease, TTL)
+                assert not (held.lost or held.lease.lost) and 0 < held.lease.remaining < TTL
+                held.check()
+                assert (await db.txn(when=[held.is_held()])).succeeded
+                await db.put("attached", "", lease=held.lease, held=held)
+            assert held.lost and held.lease.lost and held.lease.remaining == 0
+            assert not (await db.txn(when=[held.is_held()])).succeeded and await db.get("attached") is None
+            for check in (held.check, held.lease.check):
+                with pytest.raises(tercet.LeaseLost):
+                    check()
+
+    BLOCKS[name].prepare(setting.member)
+    anyio.run(main, backend=library)
 
 
 def test_named_subscription_raises_lease_lost_in_a_body_that_outlasts_its_turn(setting: Setting) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, TypeVar
 
+import anyio
 import outcome
 import trio
 
@@ -33,8 +34,9 @@ class Ticked:
 
 
 class Ticker(tercet.StateMachine):
-    """A state machine for subscriptions and workers."""
+    """A state machine for subscriptions, workers and mirrors."""
 
+    rows: tercet.Table[int, str]
     jobs: tercet.JobTable[int, str] = tercet.job_options(backoff=0)
 
     @tercet.command
@@ -45,6 +47,15 @@ class Ticker(tercet.StateMachine):
     @tercet.command
     def tick(self) -> None:
         self.emit(Ticked())
+
+
+class Clock:
+    """An instance for ``serve`` and for streams."""
+
+    @tercet.remote
+    async def ticks(self) -> AsyncIterator[int]:
+        yield 1
+        await anyio.Event().wait()
 
 
 @contextmanager

@@ -46,6 +46,7 @@ class Block:
         on_loss: "raises" ``LeaseLost``, "recovers" with a new lease, or "" if it has no lease.
         prepare: Called before each run.
         has_blocking_form: The blocking client has it too.
+        shares_tasks: It starts tasks and a watch that serve the client's later blocks and calls too.
     """
 
     open: Callable[[Any], Any]
@@ -56,6 +57,7 @@ class Block:
     on_loss: str = ""
     prepare: Callable[[Member], object] = lambda member: None
     has_blocking_form: bool = True
+    shares_tasks: bool = False
 
 
 @dataclass(frozen=True)
@@ -238,8 +240,9 @@ class Run:
                 check_none_remains("threads", self._new_threads, self._grace_seconds)
             check_none_remains("keys", self._member.keys, self._grace_seconds)
             check_none_remains("leases", self._member.leases, self._grace_seconds)
-        check_none_remains("watches", self._member.watch_streams, BOUND)  # no response confirms their end
-        check_none_remains("Trio tasks", self._block_tasks, BOUND)
+        if not self._block.shares_tasks:  # otherwise, they end with the client's sockets
+            check_none_remains("watches", self._member.watch_streams, BOUND)  # no response confirms their end
+            check_none_remains("Trio tasks", self._block_tasks, BOUND)
         assert self._seconds < BOUND, f"the block took {self._seconds:.1f} s"
 
     def _block_tasks(self) -> list[str]:
@@ -301,6 +304,8 @@ class LossRun(Run):
         lost_in = self.trial.disturbed_in
         if lost_in == "entering" and not self._body_has_seen_loss:
             return  # the block may raise, or enter with a new lease
+        if lost_in == "leaving" and self._block.shares_tasks:
+            return  # a shared lease may end after the block has confirmed its key
         if lost_in and self._block.on_loss == "raises":
             assert self._has_raised, "the block did not raise LeaseLost"
         else:
@@ -331,6 +336,8 @@ class LossRun(Run):
                 yield
         except tercet.LeaseLost:
             self._has_raised = True
+        except tercet.Conflict:  # the ``held`` of a ``serve`` was lost before its entry
+            assert self.trial.disturbed_in == "entering"
 
     async def _body(self, db: Any, value: Any) -> None:
         cancelled = anyio.get_cancelled_exc_class()
