@@ -9,11 +9,11 @@ from tercet.core.errors import Unavailable
 from tercet.core.remote.callee import Callee
 from tercet.core.remote.caller import Call, Caller
 from tercet.core.remote.frames import Outcome
+from tercet.core.remote.keys import address_of
 from tercet.core.remote.packets import Close
-from tercet.net.client.holding.handle import LockHandle
+from tercet.net.client.holding.handle import KeyFence
 from tercet.net.client.remote import target
 from tercet.net.client.remote.calls import AnyMethod, raise_error_of
-from tercet.net.client.remote.registration import InstanceHandle
 from tercet.net.client.rpc.values import Compare
 from tercet.net.statemachine.calls.presence_changes import store_change
 from tercet.net.statemachine.classes.definition import Definition
@@ -24,7 +24,7 @@ from .mutation import Mutation, replaced
 
 _close_caller = Caller.close
 _cancel = Caller.cancel
-_conditions = LockHandle.conditions
+_conditions = KeyFence.conditions
 
 
 def _close_as_unsent(self: Caller, close: Close) -> None:
@@ -49,8 +49,8 @@ def _close_without_cancelling(self: Callee) -> None:
     self.backlog_bytes = 0
 
 
-def _no_conditions_for_instances(self: LockHandle) -> list[Compare]:
-    return [] if isinstance(self, InstanceHandle) else _conditions(self)
+def _no_conditions_for_instances(self: KeyFence) -> list[Compare]:
+    return [] if address_of(self.key) else _conditions(self)
 
 
 def _remove_silently(
@@ -101,7 +101,7 @@ MUTATIONS = (
         "planted",
         "Only the client checks the held of a served key, and the cluster does not.",
         "a write of a former owner that has not yet learned of the takeover",
-        partial(replaced, LockHandle, "conditions", _no_conditions_for_instances),
+        partial(replaced, KeyFence, "conditions", _no_conditions_for_instances),
         world="simulated",
     ),
     Mutation(

@@ -12,7 +12,7 @@ _Observer: TypeAlias = Callable[[asyncio.Handle], None]
 
 
 class _ObservedRun:
-    """Stands in for the method ``Handle._run``, and calls a function when the event loop looks it up.
+    """Stands in for ``asyncio.Handle._run``, and calls a function when the event loop looks it up.
 
     The simulator does not preempt code that it has called itself. So only an observer of the callback's end
     gets a wrapper, which is on the stack during the callback.

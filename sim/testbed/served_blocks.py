@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any
 
-from tercet.core.errors import TercetError
+from tercet.net.client.holding.lease import error_for
+from tercet.net.client.holding.loss import Cause
+from tercet.net.client.remote.instance_handle import InstanceHandle
 from tercet.net.client.remote.interface import ClientEndpoints
 from tercet.net.client.remote.method import service_of
-from tercet.net.client.remote.registration import Registration
 
 from ..common.objects import ObjectId
 from ..recording.timeline import current_timeline
@@ -38,16 +39,16 @@ def report_served_blocks(on_serve: Callable[[], None]) -> Iterator[None]:
         on_serve()
         return _Block(inner, service_of(type(target)), remote.own_key if key is None else key)
 
-    with wrapped(ClientEndpoints, "serve", serve), wrapped(Registration, "lose", _lose):
+    with wrapped(ClientEndpoints, "serve", serve), wrapped(InstanceHandle, "lose", _lose):
         yield
 
 
-def _lose(original: Callable[..., None], registration: Registration, error: TercetError) -> None:
-    had_key = registration.token != 0 and registration.error is None
-    original(registration, error)
-    if had_key and registration.error is not None:
-        service, key, *_ = registration.address
-        _note(service, key, f"loses the key {key!r} of its {service}: {describe_error(error)}")
+def _lose(original: Callable[..., None], handle: InstanceHandle, cause: Cause) -> None:
+    had_key = handle.revision != 0 and handle.cause is None
+    original(handle, cause)
+    if had_key and handle.cause is not None:
+        service, key, *_ = handle.address
+        _note(service, key, f"loses the key {key!r} of its {service}: {describe_error(error_for(cause))}")
 
 
 def _note(service: str, key: str, text: str) -> None:

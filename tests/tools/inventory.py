@@ -74,7 +74,8 @@ def client_functions() -> dict[str, tuple[object, str]]:
         if inspect.isfunction(exported):
             functions[name] = sys.modules[exported.__module__], name
         for method_name, method in inspect.getmembers(exported, inspect.isfunction):
-            if not method_name.startswith("_") and method.__module__.startswith("tercet."):
+            is_operation = method.__module__.startswith("tercet.") and not method.__module__.endswith(".loss")
+            if is_operation and not method_name.startswith("_"):
                 functions[f"{name}.{method_name}"] = exported, method_name
     return functions
 

@@ -17,7 +17,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
-from tercet.net.client.keys.observe import is_transient
+from tercet.net.client.holding.severity import is_transient
 from tercet.net.client.rpc import Compacted, KeepaliveParams, RpcClient
 from tercet.net.client.rpc.connector import Connector, DialSettings
 from tercet.net.world import World

@@ -16,8 +16,9 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.holding.handle import KeyFence
 from tercet.net.client.holding.lease import LeaseLost
-from tercet.net.client.holding.ownership import OwnedKey, confirm_key, guard_key, watch_while
+from tercet.net.client.holding.ownership import confirm_key, guard_key, watch_while
 from tercet.net.client.recipes.contenders import contender_key
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
@@ -128,7 +129,7 @@ class Mutex:
             Failure: With ``message``, if either was lost. The body did not start or was cancelled.
         """
         owner = self._session
-        owned = OwnedKey(self.key, self._create_revision, owner.lease, owner.ttl)
+        owned = KeyFence(self.key, self._create_revision, owner.lease, owner.ttl)
 
         async def raise_on_expiry() -> None:
             await owner.lost.wait()

@@ -232,7 +232,7 @@ class BlockMethods(ClientBase):
             The newest ``serve`` of a class and a key wins, and its entry needs a quorum. The block yields a
             ``LockHandle``, and ends like a lock: a takeover or a lost lease cancels the body and the calls,
             and raises ``LeaseLost``. A former instance may still get calls until then, so a write in the
-            block or in a method needs ``held``.
+            block or in a method needs ``held``. A normal exit confirms the key, which needs a quorum too.
 
         Without a key:
             The instance belongs to its process, displaces no other one, and survives outages. Its key is the
@@ -241,19 +241,19 @@ class BlockMethods(ClientBase):
         Args:
             instance: An object whose class has methods with ``@tercet.remote``.
             key: 1 to 198 bytes. None: the key of this process.
-            held: The handle of an enclosing lock or of a task of ``spread``. It is then the only fence: the
-                block yields it, methods get it, and the key has its lease. Only a ``serve`` with a ``held``
-                can take the key over.
+            held: The handle of a lock, a ``serve`` or a task of ``spread``, also in another task. The block
+                ends with it. It is the only fence: the block yields it, methods get it, and the key has its
+                lease. Only a ``serve`` with a ``held`` can take the key over.
             ttl: The whole seconds, >= 1, for which the key outlasts this process or an outage. It delays no
                 takeover. Instances with equal values share a lease. It has no effect with ``held``.
-            grace: The seconds for which running calls may finish after the body has ended normally. New calls
-                wait for a successor meanwhile.
+            grace: The seconds for which running calls may finish after the body has ended normally, or before
+                ``spread`` moves the key of ``held``. New calls wait for a successor meanwhile.
 
         Raises:
             Unavailable, OutcomeUnknown: On entry with a key, the cluster has not responded in time.
             Conflict: On entry, ``held`` is lost, or only the present instance of the key has a ``held``. Or
                 that instance's class is neither this one, nor a base or a subclass of it.
-            LeaseLost: The block has lost its key.
+            LeaseLost: The block has lost its key or its ``held``, or could not confirm the key at its exit.
             RuntimeError: On asyncio, another task has closed the client, which has cancelled the block.
             Rejected: The user may not read and write the prefix ``tercet/serve/CLASS/``.
             TypeError, ValueError: An argument is invalid, or a type of a remote method cannot be sent. Or

@@ -1,1 +1,1 @@
-"""What a block holds, and how it loses that: leases, ownership of keys, and fences."""
+"""What a block holds, and how it loses that: handles, leases, ownership of keys, and fences."""

@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import NoReturn, TypeVar
 
-import trio
+from tercet.net.statemachine.calls.requests import ATTEMPT_PREFIX
 
-from .handle import LockHandle
+from .handle import KeyFence, LockHandle
 from .lease import Lease
+from .loss import Cause
 
 T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class AttemptFence(KeyFence):
+    """One attempt of a job of ``machine``. Its ``key`` names the job table, and is not stored."""
+
+    machine: str
+
+    def conditions(self) -> NoReturn:
+        raise TypeError(
+            f"the held of a job protects only commands of {self.machine}, and no keys: pass"
+            " held=tercet.UNFENCED if the write may apply after a takeover"
+        )
 
 
 class Attempt(LockHandle):
@@ -116,34 +131,36 @@ class Attempt(LockHandle):
         self.attempt = attempt
         self.machine = machine
         self.field = field
-        # Only ``Tasks.cancel`` cancels the task, so every cancellation also reaches its threads.
-        self.cancel_scope = trio.CancelScope(shield=True)
+        self.cancel_scope.shield = True  # only a loss cancels the task, so that its threads stop too
         self.has_called_command = False  # and has got the reply
-        self.has_timed_out = False  # as of the first ``end``
+        self.has_timed_out = False  # as of its loss or its end
         self.is_overdue = is_overdue
-        self._has_ended = False
 
     @property
     def lost(self) -> bool:
         """Whether the task was cancelled, for any reason, or has ended. Sends no request; thread-safe."""
-        return self._has_ended or self.lease.lost or self.is_overdue()
+        return super().lost or self.is_overdue()
 
     def exclusive_seconds(self) -> float:
         """Internal: return for how long the attempt certainly keeps its slot."""
         return self.lease.remaining
 
-    def is_held(self) -> NoReturn:
-        """Internal: raise ``TypeError``, because no key represents an attempt."""
-        raise TypeError(
-            f"the held of a job protects only commands of {self.machine}, and no keys: pass"
-            " held=tercet.UNFENCED if the write may apply after a takeover"
-        )
+    @property
+    def fence(self) -> AttemptFence:
+        """Internal: the attempt itself fences a command, because no key represents it."""
+        key = ATTEMPT_PREFIX + self.field.encode()
+        return AttemptFence(key, self.revision, self.lease.id, self.lease.ttl, self.machine)
+
+    def lose(self, cause: Cause) -> None:
+        """Internal: cancel the task. Its threads stop too, and its return finishes no job."""
+        super().lose(cause)
+        self.end()
 
     def end(self) -> None:
         """Internal: make the handle lost. This does not cancel its task."""
-        if not self._has_ended:
+        if not self.has_ended:
             self.has_timed_out = self.is_overdue()
-        self._has_ended = True
+        super().end()
 
     async def fenced_call(self, send: Callable[[], Awaitable[T]]) -> T:
         """Internal: call a command with this handle, on any thread."""

@@ -11,7 +11,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from ..rpc.client import RpcClient
 from ..rpc.encoding import decode
 from ..rpc.values import Compare, Get, GetResult, Operation, Txn, TxnResult
-from .handle import LockHandle, owned_key
+from .handle import LockHandle
 
 
 class Conflict(Rejected):
@@ -51,7 +51,7 @@ async def write_if(
     # The failure branch has read the lock's key, which shows whether it was the lock's condition that failed.
     lock_key_read = result.responses[0]
     assert isinstance(lock_key_read, GetResult)
-    is_still_held = any(map(owned_key(held).matches, lock_key_read.kvs))
+    is_still_held = any(map(held.fence.matches, lock_key_read.kvs))
     if not is_still_held:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     nested = result.responses[-1]
@@ -73,8 +73,8 @@ async def _fenced_txn(
     """
     failure: list[Operation] = [Get(held.key)]
     if otherwise:  # the failure branch also runs after a loss, so it needs its own fence
-        failure.append(Txn(tuple(held.conditions()), tuple(otherwise)))
-    write = partial(client.txn, [*conditions, *held.conditions()], operations, failure)
+        failure.append(Txn(tuple(held.fence.conditions()), tuple(otherwise)))
+    write = partial(client.txn, [*conditions, *held.fence.conditions()], operations, failure)
     deadline = client.world.clock.monotonic() + client.request_timeout
     try:
         return await held.fenced_call(write)

@@ -1,20 +1,47 @@
-"""The handle of what a block holds."""
+"""The ``held`` of a block, and the fence with which the cluster checks its writes."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import TypeAlias, TypeVar
 
 from ..rpc.encoding import decode
-from ..rpc.values import Compare
+from ..rpc.values import Compare, KeyValue
 from .fencing import Unfenced
 from .lease import Lease, LeaseLost
-from .ownership import OwnedKey
+from .loss import Handle
 
 T = TypeVar("T")
 
 
-class LockHandle:
+@dataclass(slots=True)
+class KeyFence:
+    """One lifetime of a key, attached to the lease ``lease_id`` of ``ttl`` seconds."""
+
+    key: bytes
+    create_revision: int
+    lease_id: int
+    ttl: int
+
+    def matches(self, row: KeyValue[bytes]) -> bool:
+        """Return whether ``row`` is from this lifetime and still has the lease."""
+        return row.create_revision == self.create_revision and row.lease == self.lease_id
+
+    def conditions(self) -> list[Compare]:
+        """Return the conditions of a fenced write: the key was not deleted, and has its lease.
+
+        Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
+        """
+        exists = Compare.create_revision(self.key, "=", self.create_revision)
+        return [exists, Compare.lease(self.key, "=", self.lease_id)]
+
+    def lost(self) -> LeaseLost:
+        """Return the error that reports the loss of the key."""
+        return LeaseLost(f"{decode(self.key)!r} was deleted or overwritten, or its lease was revoked")
+
+
+class LockHandle(Handle):
     """Ownership of a lock, a semaphore slot, a leadership or a job.
 
     Pass the handle as ``held`` to make a write conditional on ownership. Inside the block that has yielded
@@ -32,21 +59,18 @@ class LockHandle:
     Attributes:
         key: The key that represents ownership.
         revision: The fencing token. Each holder's token is higher than those of earlier holders.
-        lease: The lease that the key is attached to.
+        lease: The lease that the key is attached to. In ``spread``, ``work`` and ``serve``, several handles
+            share it, so it may outlive this one.
     """
 
-    def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
+    def __init__(self, key: bytes, revision: int, lease: Lease, parent: Handle | None = None) -> None:
+        super().__init__(parent or lease)
         self.key = key
         self.revision = revision
         self.lease = lease
 
     def __repr__(self) -> str:
         return f"<{decode(self.key)} held at revision {self.revision}, {self.lease!r}>"
-
-    @property
-    def lost(self) -> bool:
-        """Whether ownership was lost or released, as far as the client knows. No request; thread-safe."""
-        return self.lease.lost
 
     def check(self) -> None:
         """Raise ``LeaseLost`` if ``lost`` is true. Call it between the steps of blocking work."""
@@ -55,14 +79,12 @@ class LockHandle:
 
     def is_held(self) -> Compare:
         """Return the condition that the key has not been deleted. Passing ``held`` also checks its lease."""
-        return Compare.create_revision(self.key, "=", self.revision)
+        return self.fence.conditions()[0]
 
-    def conditions(self) -> list[Compare]:
-        """Internal: return the conditions of a fenced write. The key was not deleted, and has its lease.
-
-        Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
-        """
-        return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
+    @property
+    def fence(self) -> KeyFence:
+        """Internal: what the cluster checks before it applies a write with this handle."""
+        return KeyFence(self.key, self.revision, self.lease.id, self.lease.ttl)
 
     @property
     def plain_handle(self) -> LockHandle:
@@ -76,8 +98,3 @@ class LockHandle:
 
 #: The ``held`` argument of a write. None counts as an omission.
 Fence: TypeAlias = LockHandle | Unfenced | None
-
-
-def owned_key(held: LockHandle) -> OwnedKey:
-    """Return the key that represents ``held``, for ``guard_key``."""
-    return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)

@@ -1,23 +1,18 @@
-"""Scoped leases: the body runs only while the lease is alive, and its exit revokes the lease.
-
-A ``Lease`` has the loss state of its block, which every handle under it reads. Whatever detects a loss calls
-``record_loss``, which sets that state and cancels the body in one step.
-"""
+"""Scoped leases: the body runs only while the lease is alive, and its exit revokes the lease."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from copy import copy
 from enum import Enum, auto
-from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import LEASE_EXISTS, LEASE_NOT_FOUND, NO_SPACE, RpcRejected
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.connections.backoff import Backoff
 
 from ...world import Clock
 from ..rpc.channel import LateResponse
@@ -25,8 +20,7 @@ from ..rpc.client import RpcClient
 from ..rpc.errors import is_caused_by_full_database
 from ..rpc.lease import GRANT_PATH, KeepAlive, trusted_until
 from ..rpc.values import LeaseGrant
-
-Resource = TypeVar("Resource")
+from .loss import Cause, Handle
 
 #: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
 #: Fixed: it bounds the delay of a cancellation. A second attempt has the client's timeout.
@@ -84,7 +78,7 @@ class LeaseLost(OutcomeUnknown):
     """
 
 
-class Lease:
+class Lease(Handle):
     """A live lease, yielded by ``Client.lease``. Pass it to ``put`` to delete a key when the lease ends.
 
     Example::
@@ -99,13 +93,11 @@ class Lease:
     """
 
     def __init__(self, lease_id: int, ttl: int, clock: Clock, alive: KeepAlive) -> None:
+        super().__init__(parent=None)
         self.id = lease_id
         self.ttl = ttl
         self._clock = clock
         self._alive = alive
-        self._ended = False  # the body of its scope has ended
-        self._loss: LeaseLost | None = None  # the first one, of the lease or of its recipe's key
-        self._on_loss: list[Callable[[], object]] = []
 
     def __repr__(self) -> str:
         return f"<lease {self.id:x}, {self.remaining:.1f} of {self.ttl} s left>"
@@ -113,7 +105,7 @@ class Lease:
     @property
     def remaining(self) -> float:
         """The seconds for which the lease stays valid even without a renewal; 0 if it was lost or ended."""
-        if self._ended or self._loss is not None:
+        if self.has_ended or self.cause is not None:
             return 0.0
         return seconds_until_expiry(self)
 
@@ -122,7 +114,7 @@ class Lease:
         """Whether its block has lost the lease or its key, or has ended. Sends no request; thread-safe."""
         if self.remaining > 0:
             return False
-        if not self._ended:
+        if not self.has_ended:
             # A body that has blocked the loop sees the expiry first, and its next call must not be sent.
             self._alive.check_deadline()
         return True
@@ -141,17 +133,9 @@ def seconds_until_expiry(lease: Lease) -> float:
     return max(0.0, lease._alive.alive_until - now)
 
 
-def record_loss(lease: Lease, error: LeaseLost) -> None:
-    """Make all handles of ``lease`` lost, and cancel their work. The block then raises ``error``."""
-    if lease._loss is None:
-        lease._loss = error
-        for cancel in lease._on_loss:
-            cancel()
-
-
-def cancel_on_loss(lease: Lease, cancel: Callable[[], object]) -> None:
-    """Make ``record_loss`` call ``cancel``."""
-    lease._on_loss.append(cancel)
+def error_for(cause: Cause) -> Exception:
+    """Return the error that a block raises after a loss. Several blocks may have the same cause."""
+    return copy(cause) if isinstance(cause, Exception) else LeaseLost(f"this block was cancelled: {cause}")
 
 
 @asynccontextmanager
@@ -167,73 +151,30 @@ async def open_lease(
     await client.wait_for_application()
     granted, alive_until, latency = await _grant_with_deadline(client, ttl, new_id)
 
-    def on_lost() -> None:
+    def expiry() -> LeaseLost:
         cause = f"it was revoked, or not renewed within its {granted.ttl} s"
-        record_loss(lease, LeaseLost(f"lease {granted.id:x} was lost: {cause}"))
+        return LeaseLost(f"lease {granted.id:x} was lost: {cause}")
 
-    keep_alive = KeepAlive(client, granted.id, alive_until=alive_until, latency=latency, on_lost=on_lost)
+    keep_alive = KeepAlive(
+        client, granted.id, alive_until=alive_until, latency=latency, on_lost=lambda: lease.lose(expiry())
+    )
     lease = Lease(granted.id, granted.ttl, client.world.clock, keep_alive)
     revocation: _Revocation | None = None  # a lost lease is not revoked
-    with trio.CancelScope() as body_scope:
-        cancel_on_loss(lease, body_scope.cancel)
+    with lease.cancel_scope:
         try:
             async with keep_alive:
                 yield lease
         finally:
-            lease._ended = True
+            lease.end()
             if not keep_alive.lost.is_set():
                 revocation = await _revoke(client, granted.id)
         # Only a normal exit gets here, so the second attempt delays no exception or cancellation.
         if revocation is _Revocation.TIMED_OUT and client.request_timeout > REVOKE_SECONDS:
             await _revoke_again(client, granted.id, keep_alive.alive_until)
+    if lease.cause is not None:
+        raise error_for(lease.cause)
     if revocation is _Revocation.NOT_FOUND:
-        on_lost()
-    if lease._loss is not None:
-        raise lease._loss
-
-
-@asynccontextmanager
-async def hold_by_lease(
-    client: RpcClient, ttl: int, acquire: Callable[[Lease], Awaitable[Resource]], until: float = inf
-) -> AsyncIterator[Resource]:
-    """Acquire a resource under a lease, and hold it while the body runs.
-
-    If the lease is lost before the resource is acquired, the acquisition is retried with a new lease. The
-    lost one is then revoked: a new leader may have extended it, and its key would delay all waiters.
-
-    Args:
-        client: An entered client.
-        ttl: The lease's TTL in seconds.
-        acquire: Acquires the resource and returns it. It is cancelled if the lease is lost.
-        until: The deadline for requesting a new lease, on the client's monotonic clock.
-    """
-    clock = client.world.clock
-    lease: Lease | None = None
-    lost_lease: Lease | None = None
-    was_acquired = False
-    backoff = Backoff(client.world)
-    while True:
-        try:
-            async with open_lease(client, ttl) as lease:
-                if lost_lease is not None:
-                    with suppress(TercetError):  # it then expires
-                        await client.lease_revoke(lost_lease.id)
-                    lost_lease = None
-                resource = await acquire(lease)
-                was_acquired = True
-                yield resource
-            return
-        except (OutcomeUnknown, Unavailable, RpcRejected) as error:
-            # "Not found" means that the lease was revoked, so a new lease may succeed.
-            is_final = not isinstance(error, (OutcomeUnknown, Unavailable)) and error != LEASE_NOT_FOUND
-            # Retry only before the body has started. If not even the first grant has succeeded, report that
-            # like any failed request.
-            was_never_granted = lease is None
-            if is_final or was_acquired or was_never_granted or clock.monotonic() >= until:
-                raise
-            if isinstance(error, LeaseLost):
-                lost_lease = lease
-            await clock.sleep(min(backoff.next_delay(), max(0.0, until - clock.monotonic())))
+        raise expiry()
 
 
 @asynccontextmanager

@@ -8,45 +8,27 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from functools import partial
 from typing import Final
-
-import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.common.tasks import in_background
-from tercet.net.connections.backoff import Backoff
 
+from ...world import Clock
 from ..rpc.client import RpcClient
 from ..rpc.encoding import decode
 from ..rpc.values import KeyValue
-from .lease import Lease, LeaseLost, record_loss
+from .follow import follow
+from .handle import KeyFence, LockHandle
+from .lease import Lease, LeaseLost
 
 #: A block begins to watch its key after this long. The read at the exit suffices for a shorter one, and a
 #: longer one misses nothing, because its watch starts at the key's creation.
 WATCH_PAUSE_SECONDS: Final = 0.01
 
 
-@dataclass(frozen=True, slots=True)
-class OwnedKey:
-    """One lifetime of a key, attached to the lease ``lease_id`` of ``ttl`` seconds."""
-
-    key: bytes
-    create_revision: int
-    lease_id: int
-    ttl: int
-
-    def matches(self, row: KeyValue[bytes]) -> bool:
-        """Return whether ``row`` is from this lifetime and still has the lease."""
-        return row.create_revision == self.create_revision and row.lease == self.lease_id
-
-    def lost(self) -> LeaseLost:
-        """Return the error that reports the loss of the key."""
-        return LeaseLost(f"{decode(self.key)!r} was deleted or overwritten, or its lease was revoked")
-
-
 @asynccontextmanager
-async def guard_key(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> AsyncIterator[None]:
+async def guard_key(client: RpcClient, owned: KeyFence, lease: Lease | None) -> AsyncIterator[None]:
     """Run the body while the key is owned. A normal exit proves that it was owned throughout.
 
     Args:
@@ -57,22 +39,12 @@ async def guard_key(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> 
             exception of the body takes precedence.
     """
     # A thread or a shielded cleanup outlasts a cancellation from outside, and must still learn of a loss.
-    watching = trio.CancelScope(shield=True)
-
-    async def watch() -> None:
-        with watching:
-            await client.world.clock.sleep(WATCH_PAUSE_SECONDS)
-            await _raise_on_loss(client, owned, lease)
-
-    async with in_background(watch):
-        try:
-            yield
-        finally:
-            watching.cancel()
+    async with in_background(partial(_raise_on_loss, client, owned, lease), shield=True):
+        yield
     await confirm_key(client, owned)  # the body may have blocked the event loop, or outrun the watch
 
 
-async def confirm_key(client: RpcClient, owned: OwnedKey) -> None:
+async def confirm_key(client: RpcClient, owned: KeyFence) -> None:
     """Check with a linearizable read that the key is still owned.
 
     Raises:
@@ -99,27 +71,42 @@ async def watch_while(
     be dead, and etcd 3.4.23 drops a deletion at the compacted revision. Failed requests are retried until
     the caller cancels.
     """
-    clock = client.world.clock
     interval = ttl / 3
-    backoff = Backoff(client.world)
-    while True:
-        with clock.timeout(interval):
-            try:
-                async with client.watch(key, start_revision=revision + 1) as watch:
-                    async for batch in watch:
-                        if any(event.kind == "delete" or not valid(event.kv) for event in batch.events):
-                            return
-            except TercetError:
-                await backoff.sleep()
-        with suppress(TercetError):
+
+    async def read() -> int | None:
+        nonlocal revision
+        with suppress(TercetError):  # a watch needs no quorum, so it continues after a failed read
             result = await client.get(key, timeout=interval)
             if not any(map(valid, result.kvs)):
-                return
+                return None
             revision = result.header.revision
+        return revision
+
+    watch = partial(watch_until_invalid, client, key, valid)
+    await follow(client, read, watch, interval, on_error=lambda error: False, position=revision)
 
 
-async def _raise_on_loss(client: RpcClient, owned: OwnedKey, lease: Lease | None) -> None:
+async def watch_until_invalid(
+    client: RpcClient, key: bytes, valid: Callable[[KeyValue[bytes]], bool], revision: int
+) -> bool:
+    """Return True once one watch shows that ``key`` was deleted, or not ``valid``, after ``revision``."""
+    async with client.watch(key, start_revision=revision + 1) as watch:
+        async for batch in watch:
+            if any(event.kind == "delete" or not valid(event.kv) for event in batch.events):
+                return True
+    return False
+
+
+async def lose_at_expiry(held: LockHandle, clock: Clock) -> None:
+    """Lose a handle when its lease expires. The lease's own loop may be another one, and be blocked."""
+    while seconds := held.lease.remaining:
+        await clock.sleep(seconds + WATCH_PAUSE_SECONDS)
+    held.lose(LeaseLost(f"lease {held.lease.id:x} of the `held` of this block has ended"))
+
+
+async def _raise_on_loss(client: RpcClient, owned: KeyFence, lease: Lease | None) -> None:
+    await client.world.clock.sleep(WATCH_PAUSE_SECONDS)
     await watch_while(client, owned.key, owned.create_revision, owned.ttl, owned.matches)
     if lease is not None:
-        record_loss(lease, owned.lost())
+        lease.lose(owned.lost())
     raise owned.lost()

@@ -11,13 +11,13 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
 
-from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
+from tercet.core.errors import Rejected, TercetError
 from tercet.net.connections.backoff import Backoff
 
+from ..holding.severity import is_transient
 from ..rpc.channel import GrpcChannel
 from ..rpc.client import RpcClient
 from ..rpc.encoding import Span
-from ..rpc.errors import Compacted
 from ..rpc.watch import Watch, orders_requested_progress
 from .local_copy import LocalCopy
 
@@ -213,8 +213,3 @@ class Observer(Generic[View]):
             self._has_idle_task = self._step_count != step_count
         if self._last_read is not None:
             self._last_read.watch.close_stream()
-
-
-def is_transient(error: TercetError) -> bool:
-    """Return whether reading the state again later may succeed."""
-    return isinstance(error, (Compacted, OutcomeUnknown, Unavailable))

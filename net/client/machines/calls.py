@@ -11,7 +11,6 @@ import msgspec
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError, Unavailable
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.calls.requests import ATTEMPT_PREFIX
 from tercet.net.statemachine.calls.versions import OldResult
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import Method
@@ -253,5 +252,5 @@ def _options(held: LockHandle | None, idempotency_key: str | None, serializable:
 
 def encode_held(held: LockHandle) -> rpc.Held:
     """Return the fence of a request."""
-    key = ATTEMPT_PREFIX + held.field.encode() if isinstance(held, Attempt) else held.key
-    return rpc.Held(key=key, create_revision=held.revision, lease=held.lease.id)
+    fence = held.fence
+    return rpc.Held(key=fence.key, create_revision=fence.create_revision, lease=fence.lease_id)

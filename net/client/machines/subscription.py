@@ -25,7 +25,7 @@ from tercet.net.values.call_types import describe, reduced
 from tercet.net.values.models import create_decoder
 from tercet.net.values.shape import shape_of
 
-from ..keys.observe import is_transient
+from ..holding.severity import is_transient
 from ..rpc.batches import BatchedIterator
 from ..rpc.client import RpcClient
 from .calls import with_known_attributes

@@ -19,8 +19,8 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.common.tasks import in_background
 from tercet.net.connections.backoff import Backoff
 
+from ..holding.severity import is_misconfigured
 from ..recipes.spread.table_view import TABLE_KEYS
-from ..recipes.task_errors import is_misconfigured
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch
 from .config import MirrorConfig

@@ -12,13 +12,9 @@ from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
 from typing import TypeVar, cast
 
-from tercet.core.errors import TercetError
-
 from ...common.tasks import in_background
-from ...connections.backoff import Backoff
-from ..keys.observe import is_transient
+from ..holding.follow import RECHECK_SECONDS, follow
 from ..rpc.client import RpcClient
-from .mutex import RECHECK_SECONDS
 
 
 class KeyCache(ABC):
@@ -27,28 +23,19 @@ class KeyCache(ABC):
     def __init__(self, client: RpcClient) -> None:
         self.users = 0
         self._client = client
+        self._revision = 0
 
     async def follow(self) -> None:
         """Update the copy until cancelled. Transient errors are retried."""
-        backoff = Backoff(self._client.world)
-        while True:
-            try:
-                await self._load()
-                with self._client.world.clock.timeout(RECHECK_SECONDS):
-                    await self._watch()
-                backoff.reset()
-            except TercetError as error:
-                if not is_transient(error):
-                    raise
-                await backoff.sleep()
+        await follow(self._client, self._load, self._watch, RECHECK_SECONDS)
 
     @abstractmethod
-    async def _load(self) -> None:
-        """Replace the copy with the result of a read."""
+    async def _load(self) -> int:
+        """Replace the copy with the result of a read, and return its revision."""
 
     @abstractmethod
-    async def _watch(self) -> None:
-        """Apply the changes that follow the read. Return to read again."""
+    async def _watch(self, revision: int) -> None:
+        """Apply the changes after ``revision``. Return to read again."""
 
 
 AnyCache = TypeVar("AnyCache", bound=KeyCache)

@@ -18,7 +18,7 @@ from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD
 from ..holding.conflict import Conflict
 from ..holding.handle import LockHandle
 from ..holding.lease import LeaseLost, check_ttl
-from ..keys.observe import is_transient
+from ..holding.severity import is_transient
 from ..machines.calls import encode_held
 from ..machines.subscription import E, Subscription
 from ..rpc.client import RpcClient

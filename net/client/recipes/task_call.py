@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-import trio
-
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.task_events import TASK_ATTEMPTS, TaskAttempt
 from tercet.net.world import World
@@ -17,11 +15,11 @@ from .task_log import TaskLog
 
 
 async def call_task(
-    task: Callable[[], Awaitable[object]], name: str, held: LockHandle, scope: trio.CancelScope, *,
+    task: Callable[[], Awaitable[object]], name: str, held: LockHandle, *,
     world: World, log: TaskLog, on_failure: Callable[[ExceptionGroup[Exception]], None],
     is_overdue: Callable[[], bool] = lambda: False,
 ) -> None:  # fmt: skip
-    """Run ``task`` in ``scope``. If it has a bug, a simulated test fails.
+    """Run ``task`` until it ends or ``held`` is lost. If it has a bug, a simulated test fails.
 
     Args:
         name: The words for the task in a message.
@@ -34,8 +32,9 @@ async def call_task(
     TASK_ATTEMPTS.send(TaskAttempt(name, held.revision))
     has_returned = False
     error = None
+    held.attach()
     try:
-        with scope, log.running(held, name):
+        with held.cancel_scope, log.running(held, name):
             await task()
             has_returned = True
     except* TaskNotAsync as group:

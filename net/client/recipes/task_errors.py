@@ -1,4 +1,4 @@
-"""How ``Client.spread`` and ``Client.work`` treat the errors of their requests and of the user's tasks."""
+"""How ``Client.spread`` and ``Client.work`` treat the errors of the user's tasks."""
 
 from __future__ import annotations
 
@@ -7,26 +7,16 @@ from itertools import islice
 from traceback import walk_tb
 from typing import Final
 
-from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.net.common.user_errors import last_line_of
 from tercet.net.statemachine.errors import StateMachineError
 from tercet.net.statemachine.jobs.options import ERROR_CHARACTERS_MAX, storable_error
 
-#: The pause before another attempt to join or to read.
-PAUSE_SECONDS: Final = 0.25
-_MISCONFIGURED: Final = (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT)
 #: Limits on the work for one error. The traceback of an exception grows each time that it is raised again.
 _EXCEPTIONS_MAX: Final = 1000
 _FRAMES_MAX: Final = 1000
 #: The exceptions in a stored error. With more, each text would be too short to read.
 _DESCRIBED_MAX: Final = 4
 _SEPARATOR: Final = "; "
-
-
-def is_misconfigured(error: TercetError) -> bool:
-    """Return whether a request was rejected for its credentials or arguments, which no retry can fix."""
-    return isinstance(error, RpcRejected) and error.code in _MISCONFIGURED
 
 
 def is_bug(error: BaseException) -> bool:

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Final, NamedTuple, Protocol
+from math import inf
+from typing import Final, NamedTuple
 
 import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.remote.keys import Address, address_of, end_of, read_value, service_prefix
-from tercet.net.connections.backoff import Backoff
 
+from ..holding.follow import follow, raise_unless_transient
 from ..holding.lease import LeaseLost
-from ..keys.observe import is_transient
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterRestored, Compacted
 from ..rpc.lifetime import ClientClosed
 from ..rpc.values import KeyValue
+from .instance_handle import InstanceHandle
 
 #: A copy that nothing has used for one or two such periods is dropped.
 CACHE_SECONDS: Final = 60.0
@@ -36,16 +37,6 @@ class Route(NamedTuple):
     value: bytes  # of its row
 
 
-class Owner(Protocol):
-    """An instance of this client, from before its row is written until its block has ended."""
-
-    address: Address
-    token: int  # 0: it has no row, as far as it knows
-
-    def lose(self, error: Exception) -> None:
-        """Its row is gone, or nothing would notice that."""
-
-
 class Directory:
     """The served keys of a class. Any thread may call ``find``, and only the client's loop the rest.
 
@@ -54,7 +45,7 @@ class Directory:
 
     Attributes:
         revision: The copy has every change up to this one; 0 if it is not loaded.
-        owners: This client's instances, by the names of their rows.
+        owners: This client's instances, by the names of their rows, from before those are written.
         own_unkeyed: The routes to those without a key, which need no row for calls of this client.
     """
 
@@ -62,7 +53,7 @@ class Directory:
         self, client: RpcClient, service: str, on_unowned_row: Callable[[Address, bytes], None]
     ) -> None:
         self.revision = 0
-        self.owners: dict[bytes, Owner] = {}
+        self.owners: dict[bytes, InstanceHandle] = {}
         self.own_unkeyed: dict[str, Route] = {}
         self._client = client
         self._prefix = service_prefix(service)
@@ -103,6 +94,7 @@ class Directory:
         """Load the copy and keep it current, unless that is under way. Raises ``ClientClosed``."""
         if self._client.connector.tasks.is_cancelled:
             raise ClientClosed
+        self._was_used = True
         if not self._is_following:
             self._is_following = True
             self._error = None
@@ -140,26 +132,33 @@ class Directory:
 
     async def _follow(self) -> None:
         """Keep the copy current while it is needed, or until an error that no retry can fix."""
-        backoff = Backoff(self._client.world)
         known_restores = self._client.restores
         is_stale = True
         may_go_back = False
+
+        async def read() -> int | None:
+            """Load the copy only if a new watch cannot continue it."""
+            nonlocal known_restores, is_stale, may_go_back
+            if not self._is_needed():
+                return None
+            restores = self._client.restores
+            may_go_back |= restores != known_restores
+            if may_go_back or is_stale:
+                await self._load(may_go_back=may_go_back)
+                known_restores = restores
+                may_go_back = is_stale = False
+            return self.revision
+
+        def on_error(error: TercetError) -> None:
+            nonlocal is_stale, may_go_back
+            raise_unless_transient(error)
+            is_stale |= isinstance(error, Compacted)
+            may_go_back |= isinstance(error, ClusterRestored)
+
         try:
-            while self._is_needed():
-                try:
-                    restores = self._client.restores
-                    if may_go_back or is_stale or restores != known_restores:
-                        await self._load(may_go_back=may_go_back or restores != known_restores)
-                        known_restores = restores
-                        may_go_back = is_stale = False
-                    await self._watch(backoff)
-                except TercetError as error:
-                    if not is_transient(error):
-                        self._fail(error)
-                        return
-                    is_stale |= isinstance(error, Compacted)
-                    may_go_back |= isinstance(error, ClusterRestored)
-                    await backoff.sleep()
+            await follow(self._client, read, self._watch, inf, on_error)
+        except TercetError as error:
+            self._fail(error)
         except trio.Cancelled:
             self._fail(ClientClosed())
             raise
@@ -182,10 +181,10 @@ class Directory:
                 )
         for owner in list(self.owners.values()):
             key = owner.address.key
-            if owner.token > revision and not may_go_back:
+            if owner.revision > revision and not may_go_back:
                 if key in self._routes:
                     routes[key] = self._routes[key]
-            elif owner.token and (key not in routes or routes[key].token != owner.token):
+            elif owner.revision and (key not in routes or routes[key].token != owner.revision):
                 owner.lose(_lost(owner.address, routes.get(key)))
         self._routes = routes
         self.revision = revision
@@ -199,20 +198,17 @@ class Directory:
             self._on_unowned_row(address, row.key)
         return address
 
-    async def _watch(self, backoff: Backoff) -> None:
+    async def _watch(self, revision: int) -> None:
         """Apply the changes until the copy is no longer needed."""
+        end = end_of(self._prefix)
         watch = self._client.watch(
-            self._prefix,
-            range_end=end_of(self._prefix),
-            start_revision=self.revision + 1,
-            track_progress=True,
+            self._prefix, range_end=end, start_revision=revision + 1, track_progress=True
         )
         async with watch:
             while self._is_needed():
                 self._was_used = False
                 with self._client.world.clock.timeout(CACHE_SECONDS):
                     async for batch in watch:
-                        backoff.reset()
                         self._apply_all([event.kv for event in batch.events])
 
     def _apply_all(self, rows: list[KeyValue[bytes]]) -> None:
@@ -221,7 +217,7 @@ class Directory:
         for owner in filter(None, losers):
             owner.lose(_lost(owner.address, self._routes.get(owner.address.key)))
 
-    def _apply(self, row: KeyValue[bytes]) -> Owner | None:
+    def _apply(self, row: KeyValue[bytes]) -> InstanceHandle | None:
         """Apply one event, and return the instance that it has ended. The row of a deletion has no lease."""
         self.revision = row.mod_revision
         if address := self._address_of_live(row):
@@ -230,9 +226,9 @@ class Directory:
         address = address_of(row.key)
         owner = self.owners.get(row.key)
         # An instance without a key writes the same row again after a loss, and this event may precede that.
-        if address is not None and (owner is None or owner.token < row.mod_revision):
+        if address is not None and (owner is None or owner.revision < row.mod_revision):
             self.forget(address)
-            if owner is not None and owner.token:
+            if owner is not None and owner.revision:
                 return owner
         return None
 
@@ -241,7 +237,7 @@ class Directory:
         for key in self._waiters:
             self._wake(key)
         for owner in list(self.owners.values()):
-            owner.lose(copy(error))
+            owner.lose(error)
 
 
 def _lost(address: Address, successor: Route | None) -> LeaseLost:

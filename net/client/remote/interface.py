@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from itertools import count
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from tercet.core.remote.keys import Address, Tenure, address_of, check_key, end_of, service_prefix
+from tercet.core.remote.keys import Address, address_of, check_key, end_of, service_prefix
 from tercet.net.real.client_world import process_name
 
 from ...statemachine.jobs.options import check_seconds
@@ -24,7 +25,7 @@ from .hosting import Instance, MethodRunner
 from .loop import ApplicationLoop
 from .method import remote_methods, served_class, service_of
 from .metrics import MethodMetrics, method_samples
-from .registration import InstanceHandle, Registration, ServedKeys
+from .registration import ServedKeys
 from .served_class import ClassesInUse
 from .target import Target
 
@@ -51,6 +52,28 @@ class LoopEndpoint:
         self.host = MethodRunner(self.driver)
         keys.endpoints.add(self.driver.endpoint.id)
         self.driver.start(self.host, self.calls.withdraw_moved)
+
+
+class _Calls:
+    """See ``InstanceCalls``."""
+
+    def __init__(self, local: LoopEndpoint, instance: Instance, grace: float) -> None:
+        self.is_in_block = _is_in_other_block()
+        self._local = local
+        self._instance = instance
+        self._grace = grace
+        self._grace_ends_at = inf
+
+    def end_calls(self) -> None:
+        self._local.driver.loop.from_client(partial(self._local.host.on_loss, self._instance))
+
+    def drain(self) -> bool:
+        if not self._grace:
+            return False
+        now = self._local.driver.now()
+        self._grace_ends_at = min(self._grace_ends_at, now + self._grace)
+        self._instance.is_open = False
+        return bool(self._instance.tasks) and now < self._grace_ends_at
 
 
 class ClientEndpoints:
@@ -131,18 +154,11 @@ class ClientEndpoints:
         ttl: int, grace: float,
     ) -> AsyncIterator[LockHandle]:  # fmt: skip
         local = get_local()
-        loop = local.driver.loop
         address = self._address(local, instance)
-        # The body's cleanup may be slow, but the calls must end with the key.
-        on_loss = partial(loop.from_client, partial(local.host.on_loss, instance))
         served = served_class(instance.kind)
-        tenure = Tenure.KEY if fence is None else Tenure.HELD
-        registration = Registration(address, served, tenure, fence, on_loss)
-        async with (
-            self._classes.serving(served),
-            loop.scope_on_client(self._keys.hold_key(registration, ttl)),
-        ):
-            instance.held = handle = InstanceHandle(registration) if fence is None else held
+        hold = self._keys.hold_key(address, served, fence, ttl, _Calls(local, instance, grace))
+        async with self._classes.serving(served), local.driver.loop.scope_on_client(hold) as own_handle:
+            instance.held = handle = own_handle if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
                 async with local.host.hosting(address.instance, instance, grace):
                     yield handle
@@ -168,9 +184,14 @@ class ClientEndpoints:
         return method_samples([*self._earlier_metrics.items(), *present])
 
 
+def _is_in_other_block() -> bool:
+    """Return whether a block other than a ``serve`` encloses the caller."""
+    return any(block.is_open and type(block) is not _InstanceBlock for block in BLOCKS.get())
+
+
 def _fence_of(held: Fence) -> LockHandle | None:
     """Return the handle that fences a takeover. Inside a lock or a task, it must not be omitted."""
-    if held is None and all(type(block) is _InstanceBlock or not block.is_open for block in BLOCKS.get()):
+    if held is None and not _is_in_other_block():
         held = UNFENCED
     fence = require_fence(held, "serve")
     if isinstance(fence, Attempt):

@@ -13,11 +13,10 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.connections.backoff import Backoff
 
-from ..holding.lease import REVOKE_SECONDS, Lease, LeaseLost, cancel_on_loss, open_lease
-from ..keys.observe import is_transient
+from ..holding.lease import Lease, LeaseLost, open_lease
+from ..holding.severity import is_transient
 from ..rpc.client import RpcClient
 from ..rpc.values import Delete
-from .directory import Owner
 
 #: The rows that one transaction deletes: half of the default of ``--max-txn-ops``.
 _DELETES_MAX: Final = 64
@@ -27,40 +26,32 @@ class _SharedLease:
     """One lease, from its grant until its loss or the exit of its last user."""
 
     def __init__(self) -> None:
-        self.users: dict[Owner, None] = {}
+        self.users = 0
         self.lease: Lease | None = None
-        self.granted = trio.Event()
+        self.error: TercetError = LeaseLost("this instance has no lease, because its client was closed")
+        self.grant_ended = trio.Event()
         self.ended = trio.Event()
         self.scope = trio.CancelScope()
-        self.is_usable = True
+
+    @property
+    def is_usable(self) -> bool:
+        return not self.grant_ended.is_set() if self.lease is None else not self.lease.lost
 
     async def keep(self, client: RpcClient, ttl: int) -> None:
         """Grant the lease and renew it, until ``scope`` is cancelled."""
-        error: TercetError = LeaseLost("the lease of this instance has ended, because its client was closed")
         try:
             with self.scope:
                 async with open_lease(client, ttl) as self.lease:
-                    cancel_on_loss(self.lease, self._on_loss)
-                    self.granted.set()
+                    self.grant_ended.set()
                     await trio.sleep_forever()
-        except TercetError as problem:
-            error = problem
+        except TercetError as error:
+            self.error = error
         except RuntimeError:  # the revocation has found the client closed, so the lease just expires
             if not client.connector.tasks.is_cancelled:
                 raise
         finally:
-            self._fail_users(error)
+            self.grant_ended.set()
             self.ended.set()
-
-    def _on_loss(self) -> None:
-        assert self.lease is not None
-        cause = f"it was revoked, or not renewed within its {self.lease.ttl} s"
-        self._fail_users(LeaseLost(f"lease {self.lease.id:x} of this instance was lost: {cause}"))
-
-    def _fail_users(self, error: TercetError) -> None:
-        self.is_usable = False
-        for user in self.users:
-            user.lose(copy(error))
 
 
 class SharedLeases:
@@ -74,20 +65,21 @@ class SharedLeases:
         self._leases: dict[tuple[int, int], _SharedLease] = {}
 
     @asynccontextmanager
-    async def use(self, user: Owner, ttl: int) -> AsyncIterator[Lease]:
-        """Yield a live lease. If it is not granted or is lost, ``user.lose`` must cancel the caller."""
-        name = (user.address.endpoint, ttl)
+    async def use(self, endpoint: int, ttl: int) -> AsyncIterator[Lease]:
+        """Yield a lease, or raise the error of its grant. Its loss cancels only the attached handles."""
+        name = (endpoint, ttl)
         shared = self._leases.get(name)
-        if shared is None or not shared.is_usable or (shared.lease is not None and shared.lease.lost):
+        if shared is None or not shared.is_usable:
             shared = self._leases[name] = _SharedLease()
             self._client.connector.tasks.start_soon(shared.keep, self._client, ttl)
-        shared.users[user] = None
+        shared.users += 1
         try:
-            await shared.granted.wait()
-            assert shared.lease is not None
+            await shared.grant_ended.wait()
+            if shared.lease is None:
+                raise copy(shared.error)
             yield shared.lease
         finally:
-            del shared.users[user]
+            shared.users -= 1
             if not shared.users:
                 if self._leases.get(name) is shared:
                     del self._leases[name]
@@ -114,12 +106,6 @@ class RowRemover:
             self._is_running = True
             self._client.connector.tasks.start_soon(self._remove_all)
         return self._rows.setdefault(row, trio.Event())
-
-    async def remove(self, row: bytes) -> None:
-        """Like ``remove_soon``, and wait up to ``REVOKE_SECONDS``, even if the caller is cancelled."""
-        removed = self.remove_soon(row)
-        with trio.CancelScope(shield=True), self._client.world.clock.timeout(REVOKE_SECONDS):
-            await removed.wait()
 
     async def _remove_all(self) -> None:
         backoff = Backoff(self._client.world)

@@ -8,94 +8,33 @@ without an instance, which the client's directory notices and deletes.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Final
 
 import trio
 
-from tercet.core.errors import TercetError
 from tercet.core.remote.keys import Address, Tenure, end_of, key_prefix, read_value, row_value
 from tercet.net.common.tasks import in_background
-from tercet.net.connections.backoff import Backoff
 from tercet.net.real.client_world import process_name
 
 from ..holding.conflict import Conflict, write_if
+from ..holding.follow import RECHECK_SECONDS
 from ..holding.handle import LockHandle
-from ..holding.lease import Lease, LeaseLost, first_write
-from ..recipes.task_errors import is_misconfigured
+from ..holding.lease import REVOKE_SECONDS, Lease, LeaseLost, error_for, first_write
+from ..holding.ownership import confirm_key, lose_at_expiry
+from ..holding.rejoin import LeaseLoop, Retries
+from ..holding.severity import Severity
 from ..rpc.client import RpcClient
-from ..rpc.errors import ClusterMismatch
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
 from .directory import Directory, Route
+from .instance_handle import InstanceCalls, InstanceHandle
 from .leases import RowRemover, SharedLeases
 from .served_class import ServedClass
 
 #: The takeovers of one client that are in flight. The timeout of a further one begins when it is sent.
 TAKEOVERS_MAX: Final = 64
-#: An instance without a key looks again after this long whether another one still has its name.
-_RECHECK_SECONDS: Final = 30.0  # Fixed: it only repeats a read that the watch normally makes unnecessary.
-#: After the lease of a ``held`` has expired, its own block gets this long to cancel a ``serve`` inside it.
-_OWNER_FIRST_SECONDS: Final = 0.25  # Fixed: it covers a wake-up of another thread.
-
-
-class Registration:
-    """One tenure of a key by an instance of this client.
-
-    Args:
-        fence: The ``held`` of the ``serve``, or None.
-        on_loss: Called on the client's loop when ``lost`` becomes true.
-
-    Attributes:
-        error: Why it was lost, or None.
-    """
-
-    def __init__(
-        self,
-        address: Address,
-        served: ServedClass,
-        tenure: Tenure,
-        fence: LockHandle | None,
-        on_loss: Callable[[], object],
-    ) -> None:
-        self.address = address
-        self.served = served
-        self.row = address.row()
-        self.tenure = tenure
-        self.fence = fence
-        self.token = 0
-        self.lease: Lease | None = None
-        self.error: Exception | None = None
-        self.has_ended = False
-        self.scope = trio.CancelScope()
-        self._on_loss = on_loss
-
-    @property
-    def lost(self) -> bool:
-        """Whether it has lost its key or its own lease, or has ended. Thread-safe."""
-        if self.error is not None or self.has_ended:
-            return True
-        return self.fence is None and self.lease is not None and self.lease.lost
-
-    def lose(self, error: Exception) -> None:
-        """Cancel the block, which then raises ``error``. Once its calls have ended, this does nothing."""
-        if self.error is None and not self.has_ended:
-            self.error = error
-            self.scope.cancel()
-            self._on_loss()
-
-
-class InstanceHandle(LockHandle):
-    """The ``held`` of an instance with a key. Its lease is shared, and may outlive it."""
-
-    def __init__(self, registration: Registration) -> None:
-        assert registration.lease is not None
-        super().__init__(registration.row, registration.token, registration.lease)
-        self._registration = registration
-
-    @property
-    def lost(self) -> bool:
-        return self._registration.lost
+_RETRIES_WITHOUT_KEY: Final = Retries(Severity.REJECTED, Severity.REJECTED)
 
 
 class ServedKeys:
@@ -126,65 +65,53 @@ class ServedKeys:
             self._remover.remove_soon(row)
 
     @asynccontextmanager
-    async def hold_key(self, registration: Registration, ttl: int) -> AsyncIterator[Registration]:
+    async def hold_key(
+        self, address: Address, served: ServedClass, fence: LockHandle | None, ttl: int, calls: InstanceCalls
+    ) -> AsyncIterator[InstanceHandle]:
         """Take a key, and run the body while this instance has it; see ``Client.serve``."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        directory = self.directory(registration.address.service)
-        fence = registration.fence
+        self.directory(address.service).follow()
+        tenure = Tenure.KEY if fence is None else Tenure.HELD
         # With ``held``, the row has the lease of that handle, and so ends with its lock at the latest.
-        lease = (
-            self._leases.use(registration, ttl) if fence is None else self._borrow(registration, fence.lease)
-        )
-        directory.follow()
-        directory.owners[registration.row] = registration
-        try:
-            with registration.scope:
-                async with lease as registration.lease:
-                    try:
-                        await self._take(registration, may_displace=partial(_may_displace, registration))
-                        yield registration
-                    finally:
-                        was_lost = registration.lost
-                        registration.has_ended = True
-                        await self._give_up(registration, waits=not was_lost)
-        finally:
-            del directory.owners[registration.row]
-        if registration.error is not None:
-            raise registration.error
+        lease_scope = self._leases.use(address.endpoint, ttl) if fence is None else nullcontext(fence.lease)
+        async with lease_scope as lease:
+            handle = InstanceHandle(address, lease, fence, calls)
+            try:
+                with handle.cancel_scope:
+                    await self._take(handle, served, fence, tenure, partial(_may_displace, tenure))
+                    expiry = partial(lose_at_expiry, handle, self._client.world.clock)
+                    async with nullcontext() if fence is None else in_background(expiry):
+                        yield handle
+                    await confirm_key(self._client, handle.fence)  # the directory may be stale
+            finally:
+                await self._give_up(handle, waits=not handle.lost)
+        if handle.cause is not None:
+            raise error_for(handle.cause)
 
-    @asynccontextmanager
-    async def _borrow(self, registration: Registration, lease: Lease) -> AsyncIterator[Lease]:
-        """Yield the lease of a ``held``, and end the registration with it, even while no member responds.
-
-        This polls, because the lease may belong to another thread.
-        """
-        clock = self._client.world.clock
-
-        async def wait_for_loss() -> None:
-            # The first wait also lets the takeover report a ``held`` that was lost before it.
-            await clock.sleep((lease.remaining or lease.ttl) + _OWNER_FIRST_SECONDS)
-            while not lease.lost:
-                await clock.sleep(lease.remaining + _OWNER_FIRST_SECONDS)
-            registration.lose(LeaseLost(f"lease {lease.id:x} of the `held` of this instance has ended"))
-
-        async with in_background(wait_for_loss):
-            yield lease
-
-    async def _give_up(self, registration: Registration, *, waits: bool) -> None:
-        self.directory(registration.address.service).forget(registration.address)
+    async def _give_up(self, handle: InstanceHandle, *, waits: bool) -> None:
+        handle.end()
+        directory = self.directory(handle.address.service)
+        directory.forget(handle.address)
+        removed = self._remover.remove_soon(handle.key)
         if waits:
-            await self._remover.remove(registration.row)
-        else:
-            self._remover.remove_soon(registration.row)
+            with trio.CancelScope(shield=True), self._client.world.clock.timeout(REVOKE_SECONDS):
+                await removed.wait()
+        del directory.owners[handle.key]
 
-    async def _take(self, registration: Registration, may_displace: Callable[[str], bool]) -> None:
+    async def _take(
+        self, handle: InstanceHandle, served: ServedClass, fence: LockHandle | None, tenure: Tenure,
+        may_displace: Callable[[str], bool],
+    ) -> None:  # fmt: skip
         """Write the row, and delete the others of its key. Raise ``Conflict`` if one must stay."""
-        address = registration.address
-        lease = registration.lease
-        assert lease is not None
+        address = handle.address
+        lease = handle.lease
+        row = handle.key
         directory = self.directory(address.service)
-        row = registration.row
-        value = row_value(registration.tenure, process_name(self._client.world), registration.served.encode())
+        directory.owners[row] = handle
+        directory.follow()
+        if fence is None:  # the loss of a ``held`` rejects the write instead, which is a definite error
+            handle.attach()
+        value = row_value(tenure, process_name(self._client.world), served.encode())
         start = key_prefix(address.service, address.key)
         end = end_of(start)
         writes: list[Operation]
@@ -193,15 +120,19 @@ class ServedKeys:
             route = directory.find(address.key)
             # The directory may be stale, so only the read of a failed attempt causes a ``Conflict``.
             seen = directory.revision if route is None or may_displace(read_value(route.value)[0]) else 0
-            if route is not None and registration.served.conflict_with_row(route.value):
+            if route is not None and served.conflict_with_row(route.value):
                 seen = 0
             while True:
                 is_unchanged = Compare.create_revision(start, "<", seen + 1, end)
                 with first_write(lease):
                     result = await write_if(
-                        self._client, [is_unchanged], writes, registration.fence, otherwise=[Get(start, end)],
+                        self._client,
+                        [is_unchanged],
+                        writes,
+                        fence,
+                        otherwise=[Get(start, end)],
                         idempotent=True,
-                    )  # fmt: skip
+                    )
                 read = result.responses[-1]
                 assert isinstance(read, GetResult)
                 # If the response to a successful attempt was lost, the retry fails, but reads the row.
@@ -209,15 +140,16 @@ class ServedKeys:
                 if own is not None:
                     break
                 for other in read.kvs:
-                    tenure, process = read_value(other.value)
-                    if other.lease and other.key != row and not may_displace(tenure):
-                        raise Conflict(_describe_conflict(address, tenure, process))
-                    if other.lease and (problem := registration.served.conflict_with_row(other.value)):
+                    other_tenure, process = read_value(other.value)
+                    if other.lease and other.key != row and not may_displace(other_tenure):
+                        raise Conflict(_describe_conflict(address, other_tenure, process))
+                    if other.lease and (problem := served.conflict_with_row(other.value)):
                         raise Conflict(f"the key {address.key!r} is served by {process}, but {problem}")
                 seen = result.header.revision
-        registration.token = own.create_revision
+        handle.revision = own.create_revision
+        handle.attach()
         if not directory.add_own(address, own.create_revision, value):
-            registration.lose(LeaseLost(f"another instance has taken the key {address.key!r} at once"))
+            handle.lose(LeaseLost(f"another instance has taken the key {address.key!r} at once"))
         await trio.lowlevel.checkpoint_if_cancelled()
 
     @asynccontextmanager
@@ -231,55 +163,51 @@ class ServedKeys:
         if address.key in directory.own_unkeyed:
             raise ValueError(f"this client already serves a {address.service} without a key: pass a key")
         directory.own_unkeyed[address.key] = Route(address.endpoint, address.instance, 0, b"")
-        written = trio.Event()
+        loop = LeaseLoop(self._client, partial(self._leases.use, address.endpoint, ttl), _RETRIES_WITHOUT_KEY)
         try:
-            async with in_background(partial(self._keep_name, address, served, ttl, written)):
+            async with in_background(partial(self._keep_name, address, served, loop)):
                 with self._client.world.clock.timeout(self._client.request_timeout):
-                    await written.wait()
+                    await loop.joined.wait()
                 yield
         finally:
             del directory.own_unkeyed[address.key]
 
-    async def _keep_name(self, address: Address, served: ServedClass, ttl: int, written: trio.Event) -> None:
+    async def _keep_name(self, address: Address, served: ServedClass, loop: LeaseLoop) -> None:
         """Write the row whenever it is missing, until cancelled. Raise only what no retry can fix."""
         directory = self.directory(address.service)
-        backoff = Backoff(self._client.world)
-        row = address.row()
 
         def may_displace(tenure: str) -> bool:
             # At first, the other row is that of this member's previous process. Later, it is a successor's.
-            return tenure == Tenure.PROCESS and not written.is_set()
+            return tenure == Tenure.PROCESS and not loop.joined.is_set()
+
+        async def keep_row(lease: Lease) -> None:
+            """Hold the row until its loss, or wait while another instance has the name."""
+            handle = InstanceHandle(address, lease)
+            try:
+                with handle.cancel_scope:
+                    await self._take(handle, served, None, Tenure.PROCESS, may_displace)
+                    loop.mark_joined()
+                    await trio.sleep_forever()
+            except Conflict:
+                route = directory.find(address.key)
+                if route is not None and route.token:
+                    await directory.wait_for_change(address.key, route, RECHECK_SECONDS)
+            finally:
+                handle.end()
+            if handle.cause is not None:
+                raise error_for(handle.cause)
 
         try:
-            while True:
-                registration = Registration(address, served, Tenure.PROCESS, None, on_loss=lambda: None)
-                directory.owners[row] = registration
-                directory.follow()
-                try:
-                    with registration.scope:
-                        async with self._leases.use(registration, ttl) as registration.lease:
-                            await self._take(registration, may_displace)
-                            written.set()
-                            backoff.reset()
-                            await trio.sleep_forever()
-                    assert registration.error is not None
-                    raise registration.error
-                except TercetError as error:
-                    if is_misconfigured(error) or isinstance(error, ClusterMismatch):
-                        raise
-                    is_taken = isinstance(error, Conflict)
-                await backoff.sleep()
-                route = directory.find(address.key)
-                if is_taken and route is not None and route.token:
-                    await directory.wait_for_change(address.key, route, _RECHECK_SECONDS)
+            await loop.run(keep_row)
         finally:
-            await self._give_up(registration, waits=not registration.lost and bool(registration.token))
-            del directory.owners[row]
+            # Not after each attempt: the next one writes the same row, which a late removal would delete.
+            if handle := directory.owners.get(address.row()):
+                await self._give_up(handle, waits=handle.cause is None and bool(handle.revision))
 
 
-def _may_displace(registration: Registration, tenure: str) -> bool:
+def _may_displace(own_tenure: Tenure, tenure: str) -> bool:
     """The ``held`` of a lock stays valid after a takeover, so only another ``held`` may follow it."""
-    return registration.fence is not None or tenure != Tenure.HELD
+    return own_tenure is Tenure.HELD or tenure != Tenure.HELD
 
 
 def _describe_conflict(address: Address, tenure: str, process: str) -> str:

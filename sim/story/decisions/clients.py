@@ -6,8 +6,7 @@ from typing import Any, Final
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.services import METHODS
-from tercet.net.client.holding.handle import LockHandle
-from tercet.net.client.holding.ownership import OwnedKey
+from tercet.net.client.holding.handle import KeyFence, LockHandle
 from tercet.net.client.keys.observe import Observer
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.machines.subscription import Subscription
@@ -185,8 +184,8 @@ def _acquisition(log: DecisionLog, queue: WaitQueue, held: LockHandle, wait: flo
         log.add("stops waiting with {}: {}", key, outcome.error or "its time is up", about=objects)
 
 
-@_CLIENT.describes(OwnedKey, "lost")
-def _key_loss(log: DecisionLog, owned: OwnedKey) -> None:
+@_CLIENT.describes(KeyFence, "lost")
+def _key_loss(log: DecisionLog, owned: KeyFence) -> None:
     key = ObjectId.key(owned.key)
     pattern = "finds that it has lost {} of revision {}"
     log.add(pattern, key, owned.create_revision, about=[key, ObjectId.lease(owned.lease_id)])

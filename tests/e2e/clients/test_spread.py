@@ -53,6 +53,7 @@ def library(request: pytest.FixtureRequest) -> str:
 def run(open_client: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(lease, "REVOKE_SECONDS", TIMEOUT)  # a busy host must not make a revocation fail
     monkeypatch.setattr(participant, "PAUSE_SECONDS", 0.005)
+    monkeypatch.setattr(participant, "OF_NODES", participant.OF_NODES._replace(first_pause=0.005))
     monkeypatch.setattr(pacer, "PAUSE_SECONDS", 0.005)
 
     async def main(scenario: Scenario) -> None:

@@ -22,7 +22,7 @@ It writes with the os module, which a campaign does not simulate: >
   Client.save_snapshot
 
 A campaign can reach it, but the recorded runs did not: >
-  QueueItem.fenced_call
+  Attempt.lose QueueItem.fenced_call
 
 A campaign's members retry a departure while they run; tests/net/membership/lifecycle calls it under faults: >
   Client.leave
@@ -63,4 +63,4 @@ Not exercised yet: >
   connect_sync SyncClient.mirror
 
 It only raises TypeError: >
-  Attempt.conditions Attempt.is_held SyncClient.serve SyncClient.spread SyncClient.work
+  Attempt.is_held SyncClient.serve SyncClient.spread SyncClient.work

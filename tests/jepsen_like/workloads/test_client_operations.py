@@ -29,8 +29,9 @@ PROTOCOL_METHODS = ("__anext__", "__aenter__", "__bool__")
 #: The operations that no workload can use, by class or by full name, with the reason.
 EXEMPT = {
     "Attempt.end": "Only the worker calls it.",
+    "Attempt.fence": "Only the writes of Client call it.",
     "Attempt.fenced_call": "Only the writes of Client call it.",
-    "Attempt.is_held": "It only raises TypeError.",
+    "Attempt.lose": "Only the worker calls it.",
     "Client.leave": "It needs an embedded member; the state machine of the life cycle uses it.",
     "Client.metrics": "It sends no request.",
     "Client.save_snapshot": "It writes with the os module, which a campaign does not simulate.",

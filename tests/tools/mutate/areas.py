@@ -52,7 +52,7 @@ AREAS: Final = {
     ),
     "fencing": Area(
         "net/client/holding/fencing.py net/client/holding/conflict.py net/client/keys/t*.py"
-        " net/client/recipes/mutex.py",
+        " net/client/holding/handle.py net/client/holding/loss.py net/client/recipes/mutex.py",
         "tests/net/client/holding tests/net/client/keys tests/net/client/machines/test_*options.py"
         " tests/net/client/test_public_client.py tests/net/client/cluster/test_operations.py"
         " tests/net/client/test_usage_errors.py"

@@ -165,7 +165,7 @@ class Holder(Generic[Handle]):
             change = feature.rng.choice((Delete(key), Put(key, b""), Put(key, b"x")))
             # Change the key only if it still belongs to this holder. If the lease of a job's claim has just
             # expired, the same key can belong to another worker.
-            evict = partial(feature.client.txn, self.handle.conditions(), [change])
+            evict = partial(feature.client.txn, self.handle.fence.conditions(), [change])
             await feature.expect_ok("evict", evict, key=key.decode())
         # If the body has ended in the meantime, the scope may have confirmed its key before the eviction.
         self._must_raise_lease_lost = self.is_inside

@@ -8,7 +8,7 @@ from typing import Any, Final
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.keys.observe import is_transient
+from tercet.net.client.holding.severity import is_transient
 from tercet.net.client.recipes.registry import Registration
 
 from ...workload import feature_workload

@@ -20,7 +20,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.holding.conflict import Conflict
 from tercet.net.client.holding.lease import LeaseLost
-from tercet.net.client.keys.observe import is_transient
+from tercet.net.client.holding.severity import is_transient
 from tercet.net.client.machines.subscription import EventsLost, Subscription
 from tercet.net.client.recipes.named_subscription import NamedSubscription
 from tercet.net.statemachine.calls.subscriptions import pseudo_method_name

@@ -10,6 +10,7 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.common.task_events import Reason
+from tercet.net.world import Clock
 
 from ...holding.conflict import Conflict
 from ...holding.handle import LockHandle
@@ -20,35 +21,40 @@ T = TypeVar("T")
 
 #: After these errors, a write cannot be applied. The last two are invalid arguments.
 _DEFINITE_ERRORS: Final = (Rejected, TypeError, ValueError)
+_DRAIN_POLL_SECONDS: Final = 0.02
 
 
-class _Cancellable(LockHandle):
-    """A handle that is ``lost`` once it is cancelled, so that threads stop too."""
-
-    def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
-        super().__init__(key, revision, lease)
-        self.cancel_scope = trio.CancelScope()
-        self.reason: Reason | None = None  # of the first cancellation
-
-    @property
-    def lost(self) -> bool:
-        return self.reason is not None or self.lease.lost
-
-    def cancel(self, reason: Reason) -> None:
-        """Cancel the work under this handle."""
-        self.reason = self.reason or reason
-        self.cancel_scope.cancel()
+def reason_of(held: LockHandle) -> Reason | None:
+    """Return why a claim or a run was cancelled, or None if it was not."""
+    return held.cause if isinstance(held.cause, Reason | None) else Reason.LEASE_ENDED
 
 
-class Claim(_Cancellable):
-    """One acquisition of a key. Its node releases it once it is cancelled and its runs have ended."""
+class Claim(LockHandle):
+    """One acquisition of a key. Its node releases it once it is lost and its runs have ended."""
+
+    reason = property(reason_of)
 
     def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
         super().__init__(key, revision, lease)
         self.is_deleted = False
+        self.is_moving = False
         self.is_slow_to_end = False
         self.tasks: trio.Nursery  # of its runs and their calls
         self.running: dict[Run, object] = {}  # each with the key that its task was given
+
+    def move(self, reason: Reason, clock: Clock) -> None:
+        """Lose the claim as planned: first, each ``serve`` under it gets its grace."""
+
+        async def lose_when_drained() -> None:
+            while self.drain():
+                await clock.sleep(_DRAIN_POLL_SECONDS)
+            self.lose(reason)
+
+        if not self.drain():
+            self.lose(reason)
+        elif not self.is_moving:
+            self.tasks.start_soon(lose_when_drained)
+        self.is_moving = True
 
 
 @dataclass(slots=True, eq=False)
@@ -62,26 +68,23 @@ class _Call:
     error: Exception | None = None
 
 
-class Run(_Cancellable):
+class Run(LockHandle):
     """The ``held`` of one run. It has the token of its claim, and tracks the calls that use it."""
 
+    reason = property(reason_of)
+
     def __init__(self, claim: Claim) -> None:
-        super().__init__(claim.key, claim.revision, claim.lease)
+        super().__init__(claim.key, claim.revision, claim.lease, parent=claim)
         self.claim = claim
         self.error: BaseException | None = None  # what the task has raised
         self.pending_calls: list[_Call] = []
         self._cancelled_calls: list[_Call] = []  # those of them whose callers have left
         self._unknown_calls: set[_Call] = set()  # other threads change this too
-        self._has_ended = False
         self._loop = trio.lowlevel.current_trio_token()
 
     @property
     def has_unknown_write(self) -> bool:
         return bool(self._unknown_calls)
-
-    @property
-    def lost(self) -> bool:
-        return self._has_ended or self.reason is not None or self.claim.lost
 
     def exclusive_seconds(self) -> float:
         """Return the seconds for which no successor can start, unless this node releases the key."""
@@ -146,7 +149,7 @@ class Run(_Cancellable):
         return result
 
     def _check_not_ended(self) -> None:
-        if self._has_ended:  # a thread has outlived the run, and the next run may have the same token
+        if self.has_ended:  # a thread has outlived the run, and the next run may have the same token
             raise Conflict(f"{decode(self.key)!r} is no longer held by this task, which has ended")
 
     async def wait_for_calls(self) -> None:
@@ -156,6 +159,6 @@ class Run(_Cancellable):
 
     def end(self) -> None:
         """Reject further calls. The pending ones now end with the claim, whose release fences them."""
-        self._has_ended = True
+        super().end()
         for call in self.pending_calls:
             call.scope.shield = False

@@ -78,7 +78,7 @@ def subclasses(kind: type) -> set[type]:
 def test_table_has_each_kind_of_handle_with_each_of_its_own_writes() -> None:
     functions = list(public_functions())  # this also imports all handles
     handles = {kind for kind in subclasses(tercet.LockHandle) if kind.__module__.startswith("tercet.net.")}
-    never_given_to_a_program = {Claim, Claim.__base__, SyncLeaderHandle}
+    never_given_to_a_program = {Claim, SyncLeaderHandle}
     assert handles - never_given_to_a_program <= {kind.handle for kind in KINDS.values()}
     for name, kind in KINDS.items():
         requests = {

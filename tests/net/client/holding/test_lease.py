@@ -22,12 +22,11 @@ from tercet.net.client.holding.lease import (
     LeaseLost,
     check_ttl,
     first_write,
-    hold_by_lease,
     open_lease,
-    record_loss,
     seconds_until_expiry,
     unrenewed_lease,
 )
+from tercet.net.client.holding.rejoin import hold_by_lease
 
 from tests.support.net.client.proxy import (
     Fault,
@@ -99,8 +98,8 @@ async def test_first_loss_of_a_key_cancels_the_body_and_is_raised(proxy: Proxy) 
     async with proxy.client() as client:
         with pytest.raises(LeaseLost, match="first"):
             async with open_lease(client, 10) as lease:
-                record_loss(lease, LeaseLost("first"))
-                record_loss(lease, LeaseLost("second"))
+                lease.lose(LeaseLost("first"))
+                lease.lose(LeaseLost("second"))
                 assert (lease.lost, lease.remaining, seconds_until_expiry(lease)) == (True, 0, about(9))
                 await trio.sleep_forever()
         assert await client.leases() == ()
@@ -188,13 +187,13 @@ async def test_acquisition_is_repeated_with_a_new_lease_and_revokes_a_lost_one(p
         proxy.inject("LeaseKeepAlive", respond(rpc.LeaseKeepAliveResponse(TTL=0)))
         async with hold_by_lease(client, 60, acquire) as lease_id:
             assert await client.leases() == (lease_id,)
-        assert len(proxy.requests["LeaseGrant"]) == len(proxy.requests["LeaseRevoke"]) == 5
+        assert len(proxy.requests["LeaseGrant"]) == 5 and await client.leases() == ()
 
 
 @proxied()
 async def test_acquisition_ends_with_a_final_error_its_deadline_or_the_body(proxy: Proxy) -> None:
-    async def acquire(lease: Lease) -> None:
-        await client.put(b"k", b"")
+    async def acquire(lease: Lease) -> object:
+        return await client.put(b"k", b"")
 
     cases = [
         ("LeaseGrant", NO_LEADER, 0),

@@ -175,7 +175,7 @@ def test_job_is_not_reported_done_when_its_claim_is_lost_just_before_completion(
 ) -> None:
     confirm_key = ownership.confirm_key
 
-    async def confirm_then_delete(client: RpcClient, owned: ownership.OwnedKey) -> None:
+    async def confirm_then_delete(client: RpcClient, owned: ownership.KeyFence) -> None:
         await confirm_key(client, owned)
         await client.delete(owned.key)
 

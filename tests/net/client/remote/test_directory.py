@@ -111,6 +111,15 @@ async def test_former_owner_gets_calls_until_it_learns_of_the_takeover_but_canno
 
 
 @recipe_test
+async def test_body_that_returns_before_it_learns_of_the_takeover_raises(env: RecipeEnv) -> None:
+    old = await env.enter(env.db.serve(Worker("old"), "w"))
+    with env.client.delaying("events"):
+        await env.enter(env.other.serve(Worker("new"), "w"))
+        await old.leave()
+        assert old.state is tercet.LeaseLost
+
+
+@recipe_test
 async def test_stale_directory_neither_takes_a_key_with_held_nor_reports_a_false_conflict(
     env: RecipeEnv,
 ) -> None:
@@ -250,11 +259,8 @@ def test_unused_copy_is_dropped_and_loaded_again() -> None:
 def test_known_and_new_callers_need_no_quorum_but_served_does() -> None:
     async def test(env: ClusterEnv) -> None:
         url = env.cluster.client_url("n1")
-        async with (
-            tercet.connect(url) as db,
-            tercet.connect(url) as known,
-            db.serve(Worker("w"), "w", ttl=60),
-        ):
+        async with tercet.connect(url) as db, tercet.connect(url) as known, background() as start:
+            start(lambda: serve_forever(db, Worker("w"), "w", ttl=60))
             assert await known.at("w").call(Worker.whose) == "w"
             env.sim.kill("n2")
             env.sim.kill("n3")

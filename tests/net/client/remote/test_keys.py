@@ -219,12 +219,18 @@ async def test_entry_with_a_key_needs_a_quorum_and_leaves_nothing_behind(site: S
 
 
 @on_site()
-async def test_row_of_an_exit_during_an_outage_is_removed_afterward(site: Site) -> None:
+@pytest.mark.parametrize("raised", [KeyError, tercet.LeaseLost])
+async def test_row_of_an_exit_during_an_outage_is_removed_afterward(
+    site: Site, raised: type[Exception]
+) -> None:
     await site.serve(site.callee, Worker(), "keeps the lease", ttl=60)
-    async with site.callee.serve(Worker(), "w", ttl=60):
-        fault = site.world.cut("app")
-        left_at = now()
-    assert now() - left_at < 2
+    with pytest.raises(raised):
+        async with site.callee.serve(Worker(), "w", ttl=60):
+            fault = site.world.cut("app")
+            left_at = now()
+            if raised is KeyError:
+                raise KeyError
+    assert now() - left_at < (1.1 if raised is KeyError else 6.1)
     await sleep(12)
     fault.heal()
     await sleep(15)

@@ -14,7 +14,7 @@ from tercet.net.client.client import rpc_client_of
 from tercet.net.client.recipes.spread import runner
 from tercet.net.client.recipes.spread.claim import Run
 from tercet.net.client.recipes.work import tasks
-from tercet.net.client.remote.registration import InstanceHandle
+from tercet.net.client.remote.instance_handle import InstanceHandle
 
 from .fenced_calls import Ledger, Opened, Room
 

@@ -55,10 +55,10 @@ async def start_write(nursery: trio.Nursery, run: Run) -> Write:
 async def test_run_is_lost_when_it_ends_or_with_its_claim_or_lease(claim: Claim) -> None:
     ended, cancelled, running = (Run(claim) for _ in range(3))
     ended.end()
-    cancelled.cancel(Reason.ROW_DELETED)
+    cancelled.lose(Reason.ROW_DELETED)
     assert (ended.lost, cancelled.lost, running.lost, claim.lost) == (True, True, False, False)
-    claim.cancel(Reason.LEFT)
-    claim.cancel(Reason.ACCESS_DENIED)
+    claim.lose(Reason.LEFT)
+    claim.lose(Reason.ACCESS_DENIED)
     assert (running.lost, claim.lost, claim.reason) == (True, True, Reason.LEFT)
     assert claim.cancel_scope.cancel_called and running.exclusive_seconds() > 1
     claim.is_deleted = True

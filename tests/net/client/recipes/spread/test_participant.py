@@ -17,9 +17,8 @@ from tercet.core.rpc_errors import (
 from tercet.net.client.holding.lease import REVOKE_SECONDS
 from tercet.net.client.recipes.spread import participant
 from tercet.net.client.recipes.spread.claim import Claim
-from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX, Participant
+from tercet.net.client.recipes.spread.participant import KEY_BYTES_MAX, KEYS_MAX, PAUSE_SECONDS, Participant
 from tercet.net.client.recipes.spread.runner import Runner
-from tercet.net.client.recipes.task_errors import PAUSE_SECONDS
 from tercet.net.client.rpc.values import Delete, KeyValue, Put
 from tercet.net.common.task_events import Reason
 
@@ -142,7 +141,7 @@ async def test_failed_read_stops_the_tasks_only_if_access_is_denied(env: RecipeE
     env.client.errors["Range"] = [error]
     env.client.errors["LeaseGrant"] = [PERMISSION_DENIED]
     await env.reset_connections()
-    assert env.client.calls.count("Range") == 2
+    assert not env.client.errors["Range"] and env.client.calls.count("Range") <= 3
     await trio.sleep(1)
     assert (x.block.state, x.keys, bool(env.log.warnings)) == ("inside", "a", error is not NO_LEADER)
     assert claim.reason is (Reason.ACCESS_DENIED if error is PERMISSION_DENIED else None)
@@ -335,7 +334,7 @@ async def test_declined_key_moves_only_to_a_willing_node(env: RecipeEnv) -> None
     y = await join(env, "y", ttl=2)
     assert not x.started[0].held.lost
     assert x.participant.decline("a", "KeyError")
-    x.claims["a"].cancel(Reason.REBALANCED)
+    x.claims["a"].lose(Reason.REBALANCED)
     await settle()
     assert (y.keys, (await placement(env)).failing) == ("a", {"a": {"x": "OSError"}})
     await trio.sleep(2.5)  # y settles

@@ -103,9 +103,9 @@ def test_client_error_of_a_lost_run_is_no_failure(reason: Reason) -> None:
         bench = Bench(world, lambda run: tercet.Conflict("lost"))
         run = Run(new_claim(world, seconds=0))
         if reason is Reason.ROW_DELETED:
-            run.cancel(reason)
+            run.lose(reason)
         if reason is not Reason.LEASE_ENDED:
-            run.claim.cancel(Reason.LEFT)
+            run.claim.lose(Reason.LEFT)
         assert await bench.runner.run("a", run) is reason
         assert (bench.levels(), bench.events[-1].errors) == ([INFO, INFO], ())
 

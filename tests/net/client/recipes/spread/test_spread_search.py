@@ -24,8 +24,8 @@ RECOVERY_SECONDS = 15
 #: A method of ``Participant``, a part of its source, and what replaces that.
 BUGS = {
     "release-during-cleanup": ("_missing_writes", "is not claim", "is not claim or claim.lost"),
-    "no-retry-after-error": ("_follow_assignment", "sleep(PAUSE_SECONDS)", "sleep(3600)"),
-    "no-rejoin": ("_stay_joined", "while not self._is_leaving", "while not self._has_joined"),
+    "no-retry-after-error": ("_on_error", "return is_misconfigured(error)", "return True"),
+    "no-rejoin": ("_prepare_to_join", "if self._is_leaving:", "if self._leases.joined.is_set():"),
 }
 
 

@@ -15,6 +15,7 @@ import trio
 import tercet
 from tercet.core import rpc_errors
 from tercet.net.client.holding.attempt import Attempt
+from tercet.net.client.holding.loss import Handle
 from tercet.net.client.recipes.task_binding import TaskNotAsync
 from tercet.net.client.recipes.task_log import TaskLog
 from tercet.net.client.recipes.work.state import WorkerState
@@ -71,7 +72,7 @@ class Bench:
     def __init__(self, world: World, nursery: trio.Nursery) -> None:
         self.events: list[TaskEvent] = []
         self.clock: Any = JumpingClock(world.clock)
-        self.lease: Any = SimpleNamespace(lost=False)
+        self.lease: Any = Handle(parent=None)
         self.state = WorkerState[Job](slots=1)
         self.changed = WaitList()
         self.handles: list[Attempt] = []
@@ -89,7 +90,7 @@ class Bench:
         if step == "overruns":  # while it blocks the event loop
             self.clock.ahead += TIMEOUT
         elif step == "loses lease":
-            self.lease.lost = True
+            self.lease.lose("it has expired")
         else:
             assert step in ("is cancelled", "block ends", "block fails"), step
             if step != "is cancelled":

@@ -1,0 +1,126 @@
+"""A ``serve`` ends with its ``held``, and gets its grace before a planned loss."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import tercet
+
+from tests.support.net.client.remote import (
+    FOREVER,
+    Script,
+    Site,
+    Worker,
+    clean_up,
+    now,
+    on_site,
+    serve_forever,
+    sleep,
+    until,
+)
+
+
+@on_site()
+@pytest.mark.parametrize("source", ["serve", "spread"])
+async def test_block_in_another_task_ends_with_a_held_whose_lease_remains(site: Site, source: str) -> None:
+    db = site.callee
+    handles: list[tercet.LockHandle] = []
+
+    async def hold(key: str, held: tercet.LockHandle) -> None:
+        handles.append(held)
+        try:
+            await sleep(FOREVER)
+        finally:
+            await clean_up(2)
+
+    async def own() -> None:
+        block = db.serve(Script(now), "k") if source == "serve" else db.spread("s", ["k"], hold)
+        async with block as held:
+            await (hold("k", held) if source == "serve" else sleep(FOREVER))
+
+    await site.serve(db, Script(now), "keeps the lease")
+    site.start(own)
+    await until(lambda: handles)
+    server = await site.serve(db, Worker(), "w", held=handles[0])
+    await site.caller.delete(handles[0].key)
+    assert type(await server.wait(1)) is tercet.LeaseLost
+    await sleep(0.5)
+    assert not handles[0].lease.lost and await db.served(Worker) == []
+
+
+@on_site()
+async def test_block_in_a_task_ends_with_it_and_its_cleanup_may_write(site: Site) -> None:
+    db = site.callee
+    outlasting = []
+
+    async def own(key: str, held: tercet.LockHandle) -> None:
+        outlasting.append(await site.serve(db, Worker(), "outlasting", held=held))
+        async with db.serve(Worker(), key, held=held):
+            try:
+                await sleep(FOREVER)
+            finally:
+                if site.library != "trio":
+                    await sleep(1)
+                    await db.put("cleanup", "done", held=held)
+
+    async with db.spread("s", ["w"], own):
+        assert await site.caller.at("w").call(Worker.whose) == ""
+    assert type(await outlasting[0].wait(1)) is tercet.LeaseLost
+    assert await db.get("cleanup") == (None if site.library == "trio" else "done")
+
+
+@on_site()
+@pytest.mark.parametrize(("grace", "seconds"), [(30, 3), (1, 1), (0, 0)])
+async def test_node_that_leaves_lets_calls_write_within_the_grace(
+    site: Site, grace: int, seconds: int
+) -> None:
+    db = site.callee
+    started = []
+
+    async def own(key: str, held: tercet.LockHandle) -> None:
+        async def write_late() -> None:
+            started.append(key)
+            await sleep(3)
+            await db.put("value", "written", held=held)
+
+        await serve_forever(db, Script(write_late), key, held=held, grace=grace)
+
+    async with db.spread("s", ["busy", "idle"], own):
+        call = site.start(site.caller.at("busy").call, Script.run)
+        await until(lambda: started)
+        new_call = site.start(call_after, 0.5, site.caller, "busy")
+        served = site.start(served_after, 0.5, site.caller)
+        left_at = now()
+    assert now() - left_at == pytest.approx(seconds, abs=0.4)
+    assert type(await call.wait()) is (type(None) if grace == 30 else tercet.OutcomeUnknown)
+    assert await served.wait() == (["busy"] if grace else [])
+    assert started == ["busy"] and not new_call.has_ended
+
+
+async def call_after(seconds: float, db: Any, key: str) -> None:
+    await sleep(seconds)
+    await db.at(key).call(Script.run)
+
+
+async def served_after(seconds: float, db: Any) -> Any:
+    await sleep(seconds)
+    return await db.served(Script)
+
+
+@on_site("trio")
+async def test_key_that_moves_to_a_new_node_fails_no_call(site: Site) -> None:
+    async def node(db: Any, name: str) -> None:
+        async def own(key: str, held: tercet.LockHandle) -> None:
+            await serve_forever(db, Worker(name), key, held=held, grace=30)
+
+        async with db.spread("s", ["a", "b"], own, node=name, ttl=2):
+            await sleep(FOREVER)
+
+    site.start(node, site.callee, "old")
+    calls = [site.start(site.caller.at(key).call, Worker.work, 6) for key in "ab"]
+    await sleep(1)
+    site.start(node, site.caller, "new")
+    assert [await call.wait() for call in calls] == ["old", "old"]
+    assert sorted([await site.caller.at(key).call(Worker.whose) for key in "ab"]) == ["new", "old"]
