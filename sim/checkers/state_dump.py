@@ -22,6 +22,7 @@ from tercet.core.group import Group
 from tercet.core.lease.commands import LeaseCommands
 from tercet.core.lease.lessor import Lessor
 from tercet.core.machine import Machine
+from tercet.core.machine_rows import MachineRows
 from tercet.core.members import Members
 from tercet.core.mvcc.chunk_map import ChunkInfo
 from tercet.core.mvcc.record import Record
@@ -45,6 +46,7 @@ LOCAL: Final[dict[type, tuple[str, ...]]] = {
         "_pins", "_counts",  # of this member's reads
         "value_cache",  # the view of ``_histories`` reads through it
     ),
+    MachineRows: ("deleted_keys",),  # queues for this member's table feeds
     Lessor: ("_granted", "_removed"),  # queues for the lease expirer
     LeaseCommands: ("_store", "_lessor", "_counters"),  # references to other parts of the machine
     ApplyVersion: ("_members",),  # likewise

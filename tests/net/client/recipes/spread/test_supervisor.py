@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -51,6 +52,33 @@ async def test_runs_follow_the_rows(env: RecipeEnv) -> None:
         tasks.cleanup_seconds = 0
         [warning] = env.log.warnings
         assert "row-deleted" in warning and env.end_reasons() == [Reason.ROW_DELETED]
+
+
+@contextmanager
+def stalled(env: RecipeEnv) -> Iterator[None]:
+    """Pause the member, so that it then applies the waiting commands together."""
+    env.sim.pause("n1")
+    yield
+    env.sim.resume("n1")
+
+
+@pytest.mark.parametrize("is_one_entry", [False, True])
+@recipe_test
+async def test_row_that_is_inserted_again_gets_a_new_task(env: RecipeEnv, is_one_entry: bool) -> None:
+    tasks = Tasks()
+    await env.other.call(Jobs.change, [1, 2], [])
+    async with env.db.spread("work", Jobs.rows, tasks.run, "x"):
+        await until_keys(tasks, 1, 2)
+        await settle()
+        with env.client.delaying("TableKeys response"):
+            await env.other.call(Jobs.change, [2, 3], [], "an update restarts nothing")
+            async with trio.open_nursery() as calls:
+                with stalled(env) if is_one_entry else nullcontext():
+                    for put, delete in [([], [1]), ([1], [])]:
+                        calls.start_soon(env.other.call, Jobs.change, put, delete)
+                        await trio.sleep(0.05)
+        await settle()
+        assert sorted(task.key for task in tasks.started) == [1, 1, 2, 3]
 
 
 @recipe_test
@@ -129,7 +157,7 @@ async def test_row_does_not_start_if_its_claim_is_lost_while_it_waits(env: Recip
     async def task(key: int, held: Any) -> None:
         tokens.append(held.revision)
         if len(tokens) == 1:
-            held.claim.cancel(Reason.ACCESS_DENIED)
+            held.claim.lose(Reason.ACCESS_DENIED)
         await trio.sleep_forever()
 
     await env.other.call(Jobs.change, [1, 2], [])
