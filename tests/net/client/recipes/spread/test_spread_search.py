@@ -45,7 +45,7 @@ async def check_promises(world: tercet.SimulatedWorld, *, is_embedded: bool = Fa
 
     async def task(db: tercet.Client, node: str, key: str, held: tercet.LockHandle) -> None:
         if key == "_fails":
-            raise tercet.Rejected("always")
+            raise ConnectionError("always")
         for other_key, _, other in running.copy():
             if other_key == key and other.revision < held.revision:
                 lease = await db._client.lease_time_to_live(other.lease.id)
