@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from enum import IntEnum
 from traceback import walk_tb
 from typing import Final, NoReturn
@@ -82,7 +81,12 @@ def refusal(reason: str, kind: Kind = Kind.REFUSED) -> Failure:
 def failure_of(error: BaseException, service: str, *, may_read: bool) -> Failure:
     """Describe the exception of a method. Without ``may_read``, omit what could quote its state."""
     leaf = only_leaf(error)
-    rejection = _encoded_rejection(leaf)
+    rejection = None
+    reason = ""
+    try:
+        rejection = _encoded_rejection(leaf)
+    except Exception as problem:  # this has run the user's properties
+        reason = f" (it cannot be sent as a rejection: {describe_error(problem)})"
     if rejection is not None and _is_created_by_method(leaf):
         return Failure(Kind.REJECTED, "", rejection=rejection)
     if not may_read:
@@ -93,7 +97,7 @@ def failure_of(error: BaseException, service: str, *, may_read: bool) -> Failure
         if not str(frame.f_globals.get("__name__")).startswith(__package__)
     ]
     text = "\n".join(frames[-_FRAMES_MAX:]).encode(errors="replace").decode()
-    return Failure(Kind.RAISED, _sendable(describe_error(leaf)), text, rejection)
+    return Failure(Kind.RAISED, _sendable(describe_error(leaf) + reason), text, rejection)
 
 
 def withheld(summary: str, service: str) -> str:
@@ -102,15 +106,11 @@ def withheld(summary: str, service: str) -> str:
 
 
 def _encoded_rejection(error: BaseException) -> tuple[str, str] | None:
-    """Return ``Failure.rejection``; None if the error is no rejection, or cannot cross unchanged."""
+    """Return ``Failure.rejection``; None if the error is no rejection. Raises if it would change."""
     if not isinstance(error, Rejected):
         return None
     text = _sendable(message_of(error) or type(error).__name__)
-    if not is_deliberate_rejection(error):
-        return text, ""
-    with suppress(Exception):  # this runs the user's properties
-        return text, encode_rejection(error)
-    return None
+    return text, encode_rejection(error) if is_deliberate_rejection(error) else ""
 
 
 def _is_created_by_method(error: BaseException) -> bool:

@@ -297,7 +297,10 @@ def _raise_for_wrong_method(method: object) -> NoReturn:
     if isinstance(method, Method):
         raise TypeError(f"{method.name} belongs to a state machine: write `await db.call(...)`, without `at`")
     if not isinstance(method, RemoteMethod):
-        raise TypeError(f"expected a method with @tercet.remote, taken from its class, got {method!r:.100}")
+        raise TypeError(
+            f"expected a method with @tercet.remote, taken from its class, got {method!r:.100}. If it is an"
+            " override, decorate it too, or name the method of the base class"
+        )
     if method.is_stream:
         raise TypeError(f"{method} is a generator: write `async with db.at(key).stream({method}) as items:`")
     raise TypeError(f"{method} is no generator: write `await db.at(key).call({method})`")

@@ -62,6 +62,13 @@ def check_class(machine: type) -> None:
         _reject_constructor_and_slots(base)
         for name, value in vars(base).items():
             _check_member(base, name, value, members)
+            is_abstract = isinstance(value, Method) and getattr(value, "__isabstractmethod__", False)
+            if is_abstract and not isinstance(members[name], Method):
+                decorator = "query" if value.is_query else "command"
+                raise TypeError(
+                    f"{machine.__name__}.{name} implements an abstract {decorator}, but no client could call"
+                    f" it: add @tercet.{decorator}"
+                )
 
 
 def _user_classes(machine: type) -> list[type]:

@@ -151,6 +151,17 @@ def test_args_keep_their_types(value: Any) -> None:
     assert repr(receive(kind("text", value), kind).args) == repr(("text", value))
 
 
+@pytest.mark.parametrize("args", [(Cause.EXPIRED, Decimal("1.10")), ("text", 5), (7,)], ids=repr)
+def test_args_of_a_plain_rejection_keep_their_types(args: tuple[Any, ...]) -> None:
+    error = receive(tercet.Rejected(*args), declined())
+    assert (type(error), repr(error.args)) == (tercet.Rejected, repr(args))
+
+
+@pytest.mark.parametrize("args", [(), ("text",), (ValueError("text"),)], ids=repr)
+def test_plain_rejection_with_a_text_or_an_unsendable_arg_has_only_its_message(args: tuple[Any, ...]) -> None:
+    assert encode_rejection(tercet.Rejected(*args)) == ""
+
+
 @pytest.mark.parametrize("value", [Card(Decimal(5)), nan, {7: 1}], ids=repr)
 def test_arg_that_would_change_is_a_bug(value: Any) -> None:
     with pytest.raises(TypeError, match=r"args\[0\]"):

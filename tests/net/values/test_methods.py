@@ -82,6 +82,8 @@ def test_abstract_method_stays_abstract() -> None:
     for create in (Device, Base, lambda: definition_for_member(Base)):
         with pytest.raises(TypeError, match="abstract"):
             create()
+    with pytest.raises(TypeError, match=r"Shop\.reset implements an abstract command"):
+        type("Shop", (Base,), {"reset": lambda self: None})
 
 
 @pytest.mark.parametrize(

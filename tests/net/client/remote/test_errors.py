@@ -14,7 +14,7 @@ import pytest
 import tercet
 from tercet.core.errors import OutcomeUnknown
 from tercet.net.client.remote import signature
-from tercet.net.client.remote.failure import raise_failure
+from tercet.net.client.remote.failure import failure_of, raise_failure
 
 from tests.support.net.client.remote import (
     LIBRARIES,
@@ -288,6 +288,15 @@ async def test_history_records_a_call_by_the_name_of_its_method(site: Site) -> N
 
 async def test_remote_method_is_a_plain_function_on_its_class() -> None:
     assert await Worker.whose(Worker("w")) == "w"
+
+
+def test_rejection_that_cannot_be_sent_names_the_reason() -> None:
+    class Odd(tercet.Rejected):
+        pass
+
+    failure = failure_of(Odd({1: 2}), "Worker", may_read=True)
+    with pytest.raises(tercet.RemoteError, match=r"cannot be sent as a rejection.*args\[0\]"):
+        raise_failure(failure.encode(), "the call", __name__)
 
 
 def test_state_machine_cannot_be_called_as_an_instance() -> None:
