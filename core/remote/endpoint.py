@@ -1,7 +1,8 @@
 """The circuits and the links of one event loop that calls or serves.
 
-After any step, a driver empties ``changed`` and ``cancelled``, starts the results of ``next_task``, and
-eventually calls ``flush``. It calls ``tick`` every ``TICK_SECONDS``.
+A driver passes in bytes with ``receive``, and calls ``tick`` every ``TICK_SECONDS``. After any step, it
+carries out what ``take_requests``, ``take_cancelled``, ``take_changed`` and ``next_task`` return, and calls
+``flush`` while ``has_output``. It reads and changes no other state of the endpoint.
 
 An endpoint opens and accepts circuits only on its newest link. An older one is *retired*: it carries its open
 calls to their end. Calls to the endpoint itself use a link that ``flush`` feeds back.
@@ -9,12 +10,14 @@ calls to their end. Calls to the endpoint itself use a link that ``flush`` feeds
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import count
+from typing import TypeAlias
 
 from .callee import SILENT_CALLER, Callee, Task
 from .caller import Call, Caller
-from .circuit import TICK_SECONDS, Shared
+from .circuit import TICK_SECONDS, Shared, Waitable
 from .packets import (
     ACCEPT,
     HANG_UP,
@@ -40,6 +43,35 @@ from .packets import (
 from .shortcuts import SHORTCUT_CALLS, Shortcuts
 
 
+@dataclass(frozen=True)
+class RenewToken:
+    """A member has not accepted the token."""
+
+
+@dataclass(frozen=True)
+class SendReport:
+    """A member has asked for a ``Report``."""
+
+    link: Link
+
+
+@dataclass(frozen=True)
+class OpenShortcut:
+    """A link to this member would shorten a path. Pass it to ``Endpoint.add_shortcut``."""
+
+    member: int
+
+
+@dataclass(frozen=True)
+class ReplaceLink:
+    """The member of the newest link is stopping. Pass another link to ``Endpoint.add_link``."""
+
+    link: Link
+
+
+Request: TypeAlias = RenewToken | SendReport | OpenShortcut | ReplaceLink
+
+
 class Endpoint:
     """Both ends of all circuits of one event loop.
 
@@ -50,8 +82,6 @@ class Endpoint:
 
     Attributes:
         link: The newest link, unless it has ended or is retired.
-        needs_token: A member has not accepted the token. The driver resets this.
-        is_polled: A member has requested a ``Report`` on the link that was read last. The driver resets this.
     """
 
     def __init__(self, secret: bytes, patience: float, token: Callable[[], str]) -> None:
@@ -59,8 +89,7 @@ class Endpoint:
         self.shared = Shared()
         self.link: Link | None = None
         self.shortcuts = Shortcuts()
-        self.needs_token = False
-        self.is_polled = False
+        self._requests: dict[Request, None] = {}
         self._token = token
         self._secret = secret
         self._patience = patience
@@ -70,6 +99,40 @@ class Endpoint:
         self._callers: dict[int, Caller] = {}  # by their IDs
         self._callees: dict[int, Callee] = {}
         self._newest_callers: dict[tuple[int, str], Caller] = {}  # by the other endpoint and the class
+
+    # What the driver has to do.
+
+    def take_requests(self) -> Sequence[Request]:
+        """Return and forget the requests to the driver. Only ``receive`` and ``tick`` add any."""
+        if not self._requests:
+            return ()
+        requests = list(self._requests)
+        self._requests.clear()
+        return requests
+
+    def take_cancelled(self) -> Sequence[Task]:
+        """Return and forget the tasks that the driver must cancel."""
+        tasks = self.shared.cancelled
+        if not tasks:
+            return ()
+        self.shared.cancelled = []
+        return tasks
+
+    def take_changed(self) -> Sequence[Waitable]:
+        """Return and forget the calls and the tasks whose waiters the driver must wake."""
+        changed = self.shared.changed
+        if not changed:
+            return ()
+        self.shared.changed = []
+        return changed
+
+    def has_waiting_tasks(self) -> bool:
+        """Return whether ``next_task`` may have a task."""
+        return bool(self.shared.ready)
+
+    def has_output(self) -> bool:
+        """Return whether ``flush`` has work."""
+        return bool(self.shared.dirty or self.shared.unsent)
 
     # Calls and tasks.
 
@@ -128,7 +191,7 @@ class Endpoint:
         return self.link
 
     def add_shortcut(self, member: int) -> Link:
-        """Return the state of a link to one of ``shortcuts.wanted``."""
+        """Return the state of a link that an ``OpenShortcut`` has requested."""
         link = Link(self.shared.unsent)
         self._links.append(link)
         self.shortcuts.add(member, link)
@@ -197,9 +260,11 @@ class Endpoint:
             elif kind == OPEN:
                 self._accept(link, circuit_id, body_of(received, Open), now)
             elif kind == LEAVE:
+                if link is self.link:
+                    self._requests[ReplaceLink(link)] = None
                 self._retire_link(link)
             elif kind == POLL:
-                self.is_polled = True
+                self._requests[SendReport(link)] = None
 
     def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
         try:
@@ -237,7 +302,7 @@ class Endpoint:
     def _read_close(self, data: bytes) -> Close:
         close = body_of(data, Close)
         if close.cause is Cause.UNAUTHENTICATED:
-            self.needs_token = True
+            self._requests[RenewToken()] = None
         return close
 
     def _accept(self, link: Link, circuit_id: int, request: Open, now: float) -> None:
@@ -250,7 +315,7 @@ class Endpoint:
     def flush(self, now: float) -> list[tuple[Link, bytes]]:
         """Return the next bytes to write on each link, and deliver the packets to the endpoint itself.
 
-        A driver repeats this while ``dirty`` or ``unsent`` is not empty.
+        A driver repeats this while ``has_output``.
         """
         shared = self.shared
         dirty = shared.dirty
@@ -277,8 +342,8 @@ class Endpoint:
                     self._close_caller(caller, "its process does not respond")
                 else:
                     self._send_open(caller)
-            elif self._wants_shortcut(caller) and self.shortcuts.adopt(caller.callee, caller.next_member):
-                caller.retire()
+            elif self._wants_shortcut(caller):
+                self._move_to_shortcut(caller)
         for callee in list(self._callees.values()):
             if reason := callee.tick(now):
                 self._close_callee(callee, reason)
@@ -288,6 +353,12 @@ class Endpoint:
         for link in ended:
             self.remove_link(link, "the member of this process was silent")
         return ended
+
+    def _move_to_shortcut(self, circuit: Caller) -> None:
+        if circuit.next_member not in self.shortcuts:
+            self._requests[OpenShortcut(circuit.next_member)] = None
+        elif self.shortcuts.adopt(circuit.callee, circuit.next_member):
+            circuit.retire()
 
     @staticmethod
     def _wants_shortcut(circuit: Caller) -> bool:

@@ -28,15 +28,13 @@ class _Shortcut:
 
 
 class Shortcuts:
-    """The shortcuts of one endpoint.
-
-    Attributes:
-        wanted: The members to which the driver should open one. It empties this list.
-    """
+    """The shortcuts of one endpoint."""
 
     def __init__(self) -> None:
-        self.wanted: list[int] = []
         self._by_member: dict[int, _Shortcut] = {}
+
+    def __contains__(self, member: int) -> bool:
+        return member in self._by_member
 
     def add(self, member: int, link: Link) -> None:
         """Record a new link to a member."""
@@ -51,12 +49,8 @@ class Shortcuts:
         return next((each.link for each in self._by_member.values() if each.callees.get(callee)), None)
 
     def adopt(self, callee: int, member: int) -> bool:
-        """Use the shortcut to ``member`` for an endpoint, or ask for one. Return whether it is used now."""
-        shortcut = self._by_member.get(member)
-        if shortcut is None:
-            if member not in self.wanted:
-                self.wanted.append(member)
-            return False
+        """Use the shortcut to ``member`` for an endpoint. Return False if it was tried, or is full."""
+        shortcut = self._by_member[member]
         if callee in shortcut.callees or len(shortcut.callees) >= _CALLEES_MAX:
             return False
         for other in self._by_member.values():

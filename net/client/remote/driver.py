@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -13,7 +13,7 @@ from trio.lowlevel import enable_ki_protection
 
 from tercet.core.errors import TercetError
 from tercet.core.remote.callee import Task
-from tercet.core.remote.endpoint import Endpoint
+from tercet.core.remote.endpoint import Endpoint, OpenShortcut, RenewToken, ReplaceLink, Request, SendReport
 from tercet.core.remote.packets import (
     CONTROL_BYTES_MAX,
     REPORT,
@@ -39,7 +39,7 @@ class TaskRunner(Protocol):
 
     def start_tasks(self) -> None: ...
 
-    def cancel_task(self, task: Task) -> None: ...
+    def cancel_tasks(self, tasks: Sequence[Task]) -> None: ...
 
 
 class _Wire(NamedTuple):
@@ -65,7 +65,6 @@ class EndpointDriver:
         self.is_closed = False
         self._host: TaskRunner
         self._before_tick: Callable[[], None]
-        self._shared = self.endpoint.shared
         self._wires: dict[Link, _Wire] = {}
         self._newest_link: Link | None = None
         self._is_flushing = False
@@ -112,15 +111,20 @@ class EndpointDriver:
         except ProtocolError as problem:
             LOGGER.warning("closing the link to a member: %s", problem)
             self.remove_link(link)
-        if link is self._newest_link and link is not endpoint.link and link in self._wires:
-            self._wires[link].on_retired()
-        if endpoint.needs_token:
-            endpoint.needs_token = False
-            self.loop.start_on_client(self._renew_token)
-        if endpoint.is_polled:
-            endpoint.is_polled = False
-            self._report_open_calls(link)
+        for request in endpoint.take_requests():
+            self._carry_out(request)
         self.flush()
+
+    def _carry_out(self, request: Request) -> None:
+        match request:
+            case RenewToken():
+                self.loop.start_on_client(self._renew_token)
+            case SendReport(link):
+                self._report_open_calls(link)
+            case ReplaceLink(link) if link in self._wires:
+                self._wires[link].on_retired()
+            case OpenShortcut(member) if self.attachment.claim_shortcut(member):
+                self.loop.start_on_client(partial(self.attachment.run_shortcut, member))
 
     def _report_open_calls(self, link: Link) -> None:
         methods = tuple(
@@ -139,10 +143,8 @@ class EndpointDriver:
         self._before_tick()
         for link in self.endpoint.tick(self.now()):
             self.remove_link(link)
-        while self.endpoint.shortcuts.wanted:
-            member_id = self.endpoint.shortcuts.wanted.pop()
-            if self.attachment.claim_shortcut(member_id):
-                self.loop.start_on_client(partial(self.attachment.run_shortcut, member_id))
+        for request in self.endpoint.take_requests():
+            self._carry_out(request)
         self.flush()
 
     def close(self) -> None:
@@ -159,21 +161,18 @@ class EndpointDriver:
         if self._is_flushing:
             return
         self._is_flushing = True
-        shared = self._shared
+        endpoint = self.endpoint
         try:
             while True:
-                if shared.cancelled:
-                    self._host.cancel_task(shared.cancelled.pop())
-                    continue
-                if shared.changed:
-                    for owner in shared.changed:
-                        self.loop.wake(owner)
-                    shared.changed.clear()
-                if shared.ready:
+                while cancelled := endpoint.take_cancelled():
+                    self._host.cancel_tasks(cancelled)
+                for owner in endpoint.take_changed():
+                    self.loop.wake(owner)
+                if endpoint.has_waiting_tasks():
                     self._host.start_tasks()
-                if not (shared.dirty or shared.unsent):
+                if not endpoint.has_output():
                     return
-                for link, data in self.endpoint.flush(self.now()):
+                for link, data in endpoint.flush(self.now()):
                     if wire := self._wires.get(link):
                         wire.writer.write(data)
         finally:

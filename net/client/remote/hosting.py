@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
@@ -167,12 +167,15 @@ class MethodRunner:
             instance.tasks[task] = None
             task.runner = instance.group.spawn(partial(self._run, task), instance.context, instance.service)
 
-    def cancel_task(self, task: Task) -> None:
-        """Cancel a task, or keep it from beginning."""
+    def cancel_tasks(self, tasks: Sequence[Task]) -> None:
+        """Cancel tasks, or keep them from beginning."""
+        for number, task in enumerate(tasks):
+            self._cancel(task, is_one_of_many=number >= CANCELS_MAX)
+
+    def _cancel(self, task: Task, *, is_one_of_many: bool) -> None:
         if instance := self._starting.pop(task, None):
             self._end(task, instance, Outcome.ABSENT, b"")
         elif instance := self._running.get(task):
-            is_one_of_many = len(self._driver.endpoint.shared.cancelled) >= CANCELS_MAX
             # A generator that waits for its reader is woken anyway, and must then get the cancellation.
             if is_one_of_many and instance.is_open and not task.waiters:
                 self._postponed.append(task)
@@ -227,7 +230,7 @@ class MethodRunner:
 
     async def _call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes]:
         """Decode the arguments, and run the method."""
-        if self._driver.endpoint.shared.ready:
+        if self._driver.endpoint.has_waiting_tasks():
             self._loop.flush_soon()  # which spawns further tasks
         binding = _bind(instance.kind, task.signature)
         if isinstance(binding, Failure):

@@ -91,7 +91,7 @@ def test_end_without_a_user_is_refused(
 ) -> None:
     network.processes[end].user = token
     assert call(network).outcome is outcome
-    assert [process.endpoint.needs_token for process in network.processes] == needs_token
+    assert [process.needs_token for process in network.processes] == needs_token
 
 
 def test_certificates_identify_both_ends(network: Network) -> None:
@@ -236,7 +236,7 @@ def test_callee_cannot_tell_its_caller_to_log_in_again(network: Network) -> None
     [link] = callee.sockets
     callee.write(link, packet(RESET, running.call.circuit.id, Close(Cause.UNAUTHENTICATED, "", 99)))
     assert network.wait(running) is Outcome.LOST
-    assert not caller.endpoint.needs_token
+    assert not caller.needs_token
 
 
 def test_caller_cannot_tell_its_callee_to_log_in_again(network: Network) -> None:
@@ -246,7 +246,7 @@ def test_caller_cannot_tell_its_callee_to_log_in_again(network: Network) -> None
     caller.write(link, packet(HANG_UP, running.call.circuit.id, Close(Cause.UNAUTHENTICATED)))
     network.settle()
     assert running.is_task_cancelled
-    assert not callee.endpoint.needs_token
+    assert not callee.needs_token
 
 
 def test_reused_id_gets_no_circuit_that_is_checked_as_another_class(network: Network) -> None:

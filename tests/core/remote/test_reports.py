@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tercet.core.auth.store import AuthStore
-from tercet.core.remote.endpoint import Endpoint
+from tercet.core.remote.endpoint import Endpoint, SendReport
 from tercet.core.remote.packets import POLL, REPORT, MethodCalls, Report, packet
 from tercet.core.remote.router import EndpointCalls, Router
 
@@ -28,5 +28,7 @@ def test_poll_forgets_earlier_reports_and_omits_shortcuts() -> None:
 
 def test_endpoint_notes_a_poll_for_its_driver() -> None:
     endpoint = Endpoint(b"secret", 10.0, lambda: "")
-    endpoint.receive(endpoint.add_link(), packet(POLL), now=0.0)
-    assert endpoint.is_polled
+    link = endpoint.add_link()
+    endpoint.receive(link, packet(POLL) * 2, now=0.0)
+    assert endpoint.take_requests() == [SendReport(link)]
+    assert not endpoint.take_requests()

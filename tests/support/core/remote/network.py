@@ -1,7 +1,7 @@
 """Real endpoints and routers, with byte queues as their links and a clock that the test advances.
 
-``Process`` drives an endpoint as ``net.client.remote`` does. It learns of a change only from the lists in
-``Shared``, so a missing notification stalls a call. It checks each value and each start of a method.
+``Process`` drives an endpoint as ``net.client.remote`` does. It learns of a change only from the methods
+for a driver, so a missing notification stalls a call. It checks each value and each start of a method.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 from tercet.core.remote.callee import Task
 from tercet.core.remote.caller import Call
 from tercet.core.remote.circuit import TICK_SECONDS
-from tercet.core.remote.endpoint import Endpoint
+from tercet.core.remote.endpoint import Endpoint, OpenShortcut, RenewToken
 from tercet.core.remote.frames import VALUE_BYTES_MAX, Outcome
 from tercet.core.remote.packets import PING_SECONDS, Link, endpoint_id
 from tercet.core.remote.router import Port, Router
@@ -162,6 +162,7 @@ class Process(Node):
     Attributes:
         user: Also its token.
         opens_shortcuts: Otherwise, it can reach only the member to which it is attached.
+        needs_token: The endpoint has asked for a new one.
         on_write, on_read: Observe the bytes of a link.
     """
 
@@ -170,6 +171,7 @@ class Process(Node):
         self.user = user
         self.endpoint = Endpoint(user.encode(), TIMEOUT_SECONDS, lambda: self.user)
         self.opens_shortcuts = False
+        self.needs_token = False
         self.ticked_at = network.now
         self.on_write: Callable[[Link, bytes], None] = lambda link, data: None
         self.on_read: Callable[[Link, bytes], None] = lambda link, data: None
@@ -184,18 +186,27 @@ class Process(Node):
     def receive(self, link: Link, data: bytes) -> None:
         self.on_read(link, data)
         self.endpoint.receive(link, data, self.network.now)
+        self._carry_out_requests()
         self.flush()
 
     def tick(self) -> None:
         self.ticked_at = self.network.now
         for link in self.endpoint.tick(self.network.now):
             self.close(link)
-        while self.endpoint.shortcuts.wanted:
-            member = self.network.members[self.endpoint.shortcuts.wanted.pop() - 1]
-            if self.opens_shortcuts and not (member.is_frozen or member.router.is_stopping):
-                port = member.router.add_endpoint(endpoint_id(b"shortcut of " + self.user.encode()), "")
-                _connect(self, self.endpoint.add_shortcut(member.id), member, port)
+        self._carry_out_requests()
         self.flush()
+
+    def _carry_out_requests(self) -> None:
+        for request in self.endpoint.take_requests():
+            if isinstance(request, RenewToken):
+                self.needs_token = True
+            elif isinstance(request, OpenShortcut):
+                self._open_shortcut(self.network.members[request.member - 1])
+
+    def _open_shortcut(self, member: Member) -> None:
+        if self.opens_shortcuts and not (member.is_frozen or member.router.is_stopping):
+            port = member.router.add_endpoint(endpoint_id(b"shortcut of " + self.user.encode()), "")
+            _connect(self, self.endpoint.add_shortcut(member.id), member, port)
 
     def close(self, link: Link) -> None:
         super().close(link)
@@ -204,12 +215,15 @@ class Process(Node):
 
     def flush(self) -> None:
         """Carry out all effects."""
-        shared = self.endpoint.shared
-        while shared.cancelled or shared.changed or shared.ready or shared.dirty or shared.unsent:
-            while shared.cancelled:
-                self.cancel_task(shared.cancelled.pop())
-            while shared.changed:
-                changed = shared.changed.pop()
+        endpoint = self.endpoint
+        while True:
+            cancelled = endpoint.take_cancelled()
+            changes = endpoint.take_changed()
+            if not (cancelled or changes or endpoint.has_waiting_tasks() or endpoint.has_output()):
+                return
+            for cancelled_task in cancelled:
+                self.cancel_task(cancelled_task)
+            for changed in changes:
                 if isinstance(changed, Call) and changed.route is not None:
                     self._on_call_changed(changed.route)
                 elif isinstance(changed, Task) and changed.runner is not None:
