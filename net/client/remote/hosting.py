@@ -307,6 +307,9 @@ class MethodRunner:
 
         Like ``asynccontextmanager``, this throws an interruption in at the ``yield``. The generator's own
         nurseries and timeouts enclose the waits here, so they must see what they have caused.
+
+        An item that cannot be sent closes the generator instead. It could catch that error, and the stream
+        would then end normally without the item.
         """
         circuit = task.circuit
         encode = method.signature.encode_result
@@ -328,8 +331,9 @@ class MethodRunner:
                     thrown = None
                 if has_caught and task.is_cancelled:
                     return
+                data = encode(item)
                 try:
-                    must_pause = circuit.put(task, encode(item))
+                    must_pause = circuit.put(task, data)
                     if len(task.items) <= 1:
                         flush_soon()
                         busy_until = now() + BUSY_SECONDS_MAX

@@ -6,12 +6,13 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from typing import Any
 
 import anyio
 import pytest
 
 import tercet
-from tercet.core.remote.frames import STREAM_WINDOW_BYTES
+from tercet.core.remote.frames import STREAM_WINDOW_BYTES, VALUE_BYTES_MAX
 
 from tests.support.net.client.remote import (
     CANCELLED,
@@ -117,18 +118,33 @@ async def test_error_follows_the_items_before_it(site: Site, error: type[Excepti
 
 
 @on_site()
-async def test_item_of_a_wrong_type_is_thrown_into_the_generator(site: Site) -> None:
-    async def wrong() -> AsyncIterator[int]:
-        with pytest.raises(TypeError, match=r"an item of Script\.items"):
-            yield "one"
-        yield 2
-        yield "three"
+@pytest.mark.parametrize(
+    ("item", "error", "text"),
+    [("two", TypeError, "declared type"), (bytes(VALUE_BYTES_MAX), ValueError, "stream the data in pieces")],
+    ids=["wrong type", "too large"],
+)
+async def test_item_that_cannot_be_sent_fails_the_stream(
+    site: Site, item: Any, error: type[Exception], text: str
+) -> None:
+    steps = []
 
-    async with site.callee.serve(generating(wrong), "s"), site.caller.at("s").stream(Script.items) as items:
-        assert await anext(items) == 2
-        with pytest.raises(tercet.RemoteError, match="declared type"):
+    class Lenient:
+        @tercet.remote
+        async def items(self) -> AsyncIterator[bytes]:
+            try:
+                async with background():
+                    for each in (b"one", item, b"three"):
+                        with suppress(Exception):
+                            yield each
+            finally:
+                steps.append("closed")
+
+    async with site.callee.serve(Lenient(), "s"), site.caller.at("s").stream(Lenient.items) as items:
+        assert await anext(items) == b"one"
+        with pytest.raises(tercet.RemoteError, match=text):
             await anext(items)
-    assert [type(bug) for bug in site.bugs] == [TypeError]
+        assert steps == ["closed"]
+    assert [type(bug) for bug in site.bugs] == [error]
 
 
 @on_site(*LIBRARIES)
