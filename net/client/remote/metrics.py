@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tercet.net.telemetry.metric_names import CALL_SECONDS
 
 if TYPE_CHECKING:
     from tercet.net.telemetry.metrics import HistogramSample, Sample
+
+_TASK_OUTCOMES: Final = ("returned", "rejected", "failed", "cancelled")
+_CALL_OUTCOMES: Final = (*_TASK_OUTCOMES, "unavailable", "unknown")
 
 
 class MethodMetrics:
@@ -21,8 +23,9 @@ class MethodMetrics:
     def __init__(self) -> None:
         self.open_calls = 0
         self.open_tasks = 0
-        self.calls: dict[str, int] = Counter()  # those that have ended, by outcome
-        self.tasks: dict[str, int] = Counter()  # likewise
+        # Those that have ended. Prometheus's ``rate`` would miss the step to a first sample of 1.
+        self.calls = dict.fromkeys(_CALL_OUTCOMES, 0)
+        self.tasks = dict.fromkeys(_TASK_OUTCOMES, 0)
         self.durations = [0] * (len(CALL_SECONDS) + 1)  # by bucket, without streams
         self.seconds = 0.0
 
@@ -36,7 +39,7 @@ class MethodMetrics:
         self.open_calls += other.open_calls
         self.open_tasks += other.open_tasks
         for own, others in ((self.calls, other.calls), (self.tasks, other.tasks)):
-            for outcome, count in list(others.items()):
+            for outcome, count in others.items():
                 own[outcome] += count
         self.durations = [sum(pair) for pair in zip(self.durations, other.durations, strict=True)]
         self.seconds += other.seconds

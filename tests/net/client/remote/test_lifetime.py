@@ -106,11 +106,14 @@ async def test_metrics_count_each_outcome_at_both_ends(site: Site) -> None:
 
     def ends(found: dict[str, float], metric: str) -> dict[str, float]:
         pattern = re.compile(metric + r'_ends_total{method="Worker.(\w+)",outcome="(\w+)"}')
-        return {" ".join(match.groups()): found[name] for name in found if (match := pattern.match(name))}
+        matches = [match for name, count in found.items() if count and (match := pattern.match(name))]
+        return {" ".join(match.groups()): found[match.string] for match in matches}
 
     common = {"fail rejected": 1, "fail failed": 1, "count returned": 1, "work returned": 1}
     assert ends(calls, "call") == common | {"work cancelled": 1, "work unknown": 1, "work unavailable": 1}
     assert ends(tasks, "task") == common | {"work cancelled": 2}
+    assert calls['call_ends_total{method="Worker.count",outcome="unknown"}'] == 0
+    assert tasks['task_ends_total{method="Worker.count",outcome="failed"}'] == 0
     assert calls['calls{method="Worker.work"}'] == tasks['tasks{method="Worker.work"}'] == 0
     assert calls['call_duration_seconds_count{method="Worker.work"}'] == 4
 
