@@ -8,6 +8,7 @@ link of the path fails, the circuit ends.
 - ``packets``: what a link carries. Members read the body of no packet that has a call.
 - ``frames``: what the two ends of a circuit send each other.
 - ``circuit``: the flow control that both ends share. ``caller`` and ``callee`` are the ends.
+- ``send_queue``: the order in which the frames of a circuit leave.
 - ``endpoint``: the circuits and links of one endpoint. ``shortcuts``: its links to further members.
 - ``router``: the paths through one member, and their permissions.
 - ``keys``: the stored keys by which a caller finds an endpoint.

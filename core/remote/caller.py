@@ -8,7 +8,7 @@ A call counts as not sent only if the callee can never start it. Only such a cal
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from math import inf
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ import msgspec
 
 from .circuit import FRAME_BYTES, TICK_SECONDS, Circuit, Shared, Waitable
 from .frames import (
+    CALL_BYTES,
     ITEM_BYTES,
     STREAM_BATCH_BYTES,
     Batch,
@@ -32,6 +33,7 @@ from .frames import (
     ToCaller,
 )
 from .packets import PING_SECONDS, SILENCE_SECONDS, TO_CALLEE, Cause, Close, Link, ProtocolError
+from .send_queue import Queued
 
 #: The wait for a silent callee, and for the end of a cancelled call. It allows 10% of clock drift.
 GIVE_UP_SECONDS: Final = 1.1 * SILENCE_SECONDS
@@ -39,8 +41,6 @@ GIVE_UP_SECONDS: Final = 1.1 * SILENCE_SECONDS
 FRESH_SECONDS: Final = SILENCE_SECONDS / 2
 #: A circuit without calls ends after this long, because its pings cost every member on its path.
 IDLE_SECONDS: Final = 10.0
-#: While the arguments of its open calls have this size, further calls wait. The callee holds them all.
-ARGUMENT_BYTES_MAX: Final = 64 << 20
 
 #: No correct callee gets this far ahead of a reader.
 _UNREAD_BYTES_MAX: Final = 16 << 20
@@ -63,7 +63,7 @@ class Call(Waitable):
 
     __slots__ = (
         "arguments", "batches", "circuit", "consumed_bytes", "deadline", "has_started", "instance", "number",
-        "outcome", "packet", "reserved_bytes", "route", "signature", "unread_bytes", "value",
+        "outcome", "packet", "route", "signature", "unread_bytes", "value",
     )  # fmt: skip
 
     def __init__(self, circuit: Caller, instance: int, signature: bytes, arguments: bytes, deadline: float):
@@ -76,9 +76,8 @@ class Call(Waitable):
         self.outcome: Outcome | None = None
         self.value = b""
         self.has_started = False
-        self.number = 0  # 0: it is in the queue
-        self.packet = 0  # no earlier packet of the circuit has its ``Start``
-        self.reserved_bytes = 0  # its share of ``ARGUMENT_BYTES_MAX``
+        self.number = 0  # 0: its ``Start`` has not been sent
+        self.packet = 0  # no earlier packet of the circuit has that frame
         self.route: Any = None
         self.batches: deque[Items]  # these three exist once ``has_started`` is true
         self.unread_bytes: int
@@ -91,7 +90,7 @@ class Caller(Circuit):
     Attributes:
         is_open: The first ping has arrived.
         is_retired: It takes no new call, and ends with its last one.
-        queue: The calls that wait for the first ping, or for room.
+        queue: The calls that wait for the first ping, for credit or for the window, with their frames.
         next_member: The second member on its path; 0 if it has only one.
         last_number: That of the latest call that has left the queue. They count from 1.
     """
@@ -106,17 +105,18 @@ class Caller(Circuit):
         self.callee = callee
         self.is_open = False
         self.is_retired = False
-        self.queue: OrderedDict[Call, None] = OrderedDict()
+        self.queue: dict[Call, Queued] = {}
         self.next_member = 0
         self.fresh_until = inf
         self._created_at = now
         self._open_again_at = now + TICK_SECONDS
         self._give_up_at = inf
-        self._progress_at = -inf  # when the queue or the backlog has last moved
+        self._progress_at = -inf  # when the queue has last moved
         self._idle_seconds = 0.0
         self._calls: dict[int, Call] = {}  # those that have left the queue, by number
         self.last_number = 0
-        self._argument_bytes = 0
+        self._credit = 0.0  # see ``Batch.credit``
+        self._spent = 0
         self._signatures: dict[bytes, int] = {}
         self._cancelled: dict[Call, float] = {}  # each with the end of its wait
 
@@ -124,53 +124,48 @@ class Caller(Circuit):
         """Send a call, or queue it. It ends as ``NOT_SENT`` if the queue stands still past ``deadline``."""
         call = Call(self, instance, signature, arguments, deadline)
         self._idle_seconds = 0.0
-        if not self.queue and self._has_room():
-            self._send_call(call)
+        number = self._signatures.get(signature)
+        start = Start(0, instance, self._describe(signature) if number is None else number, arguments)
+        size = len(arguments) + FRAME_BYTES
+        if self._fits(size) and self._may_send_next():
+            self._number(call, start)
+            self._send_now(start, size)
         else:
-            self.queue[call] = None
+            queued = self.queue[call] = Queued(start, call, size)
+            self._queue.add(queued)
+            self._send_queued()
         return call
 
-    def _has_room(self) -> bool:
-        is_in_window = not self._backlog and self._in_flight < self._window
-        return self.is_open and is_in_window and self._argument_bytes < ARGUMENT_BYTES_MAX
+    def _describe(self, signature: bytes) -> int:
+        self._queue.add(Queued(Describe(signature), None, len(signature) + FRAME_BYTES))
+        number = self._signatures[signature] = len(self._signatures)
+        return number
 
-    def _send_call(self, call: Call) -> None:
-        signature = self._signatures.get(call.signature)
-        if signature is None:
-            signature = self._signatures[call.signature] = len(self._signatures)
-            self._send_value(Describe(call.signature))
-        self.last_number = call.number = self.last_number + 1
+    def _may_send_next(self) -> bool:
+        return self.is_open and self._spent < self._credit
+
+    def _before_sending(self, queued: Queued) -> None:
+        if isinstance(queued.frame, Start):
+            del self.queue[queued.owner]
+            self._number(queued.owner, queued.frame)
+
+    def _number(self, call: Call, start: Start) -> None:
+        self.last_number = start.call = call.number = self.last_number + 1
         self._calls[call.number] = call
         call.packet = self._sent_packets
-        call.reserved_bytes = len(call.arguments)
-        self._argument_bytes += call.reserved_bytes
-        self._send_value(Start(call.number, call.instance, signature, call.arguments))
+        self._spent += len(call.arguments) + CALL_BYTES
 
     def _send_waiting(self, now: float) -> None:
-        """Send the backlog, and then the queue, as far as there is room."""
         in_flight = self._in_flight
-        self._send_backlog()
-        while self.queue and self._has_room():
-            call, _ = self.queue.popitem(last=False)
-            self._send_call(call)
+        self._send_queued()
         if self._in_flight > in_flight:
             self._progress_at = now
 
     def withdraw(self, call: Call, reason: str) -> bool:
         """End an open call as ``NOT_SENT`` if its ``Start`` has not left. Return whether it has ended."""
-        if call.number and not self._discard_start_of(call):
+        if call.number:
             return False
         self._end(call, Outcome.NOT_SENT, reason.encode())
-        return True
-
-    def _discard_start_of(self, call: Call) -> bool:
-        # A call leaves the queue only while the backlog is empty, so only the latest one can be in it.
-        if not self._backlog or call.number != self.last_number or type(self._backlog[-1]) is not Start:
-            return False
-        self.backlog_bytes -= len(self._backlog.pop().value) + FRAME_BYTES
-        if not self._backlog and self._sent_of_first:
-            self._sent_of_first = 0
-            self._send_now(Discard())
         return True
 
     def cancel(self, call: Call, now: float) -> None:
@@ -191,11 +186,10 @@ class Caller(Circuit):
     def _end(self, call: Call, outcome: Outcome, value: bytes) -> None:
         if call.number:
             del self._calls[call.number]
-            self._argument_bytes -= call.reserved_bytes
             if self._cancelled:
                 self._cancelled.pop(call, None)
-        else:
-            del self.queue[call]
+        elif self._remove(self.queue.pop(call)) and not self.is_closed:
+            self._send_now(Discard())
         call.outcome = outcome
         call.value = value
         self._shared.changed.append(call)
@@ -205,12 +199,14 @@ class Caller(Circuit):
         if now > self.fresh_until:
             # After a pause of this process, the pings in its socket do not show that the callee still waits.
             self.retire()
-        for frame in self._read(data):
+        batch = self._read(data)
+        self._credit = inf if batch.credit is None else batch.credit
+        for frame in batch.frames:
             kind = type(frame)
             if kind is End:
                 value = frame.value
                 # ``ABSENT`` and ``BUSY`` have no value, and may arrive between the parts of another frame.
-                if self._parts and frame.outcome < Outcome.ABSENT:
+                if self._parts and frame.outcome < Outcome.ABSENT and not frame.overtakes:
                     value = self._joined(value)
                 if frame.outcome > Outcome.BUSY:
                     raise ProtocolError(f"the callee has sent the outcome {frame.outcome.name}")
@@ -225,11 +221,11 @@ class Caller(Circuit):
                 self._send_now(Pong(frame.serial))
             else:
                 self._add_part(frame)
-        if self._backlog or self.queue:
+        if self._queue.length:
             self._send_waiting(now)
 
     def _on_items(self, batch: Items) -> None:
-        if self._parts:
+        if self._parts and not batch.overtakes:
             batch.value = self._joined(batch.value)
         call = self._calls.get(batch.call)
         if call is None:
@@ -238,9 +234,6 @@ class Caller(Circuit):
             call.has_started = True
             call.batches = deque()
             call.unread_bytes = call.consumed_bytes = 0
-            # A stream may stay open for days, so its arguments must not hold up other calls.
-            self._argument_bytes -= call.reserved_bytes
-            call.reserved_bytes = 0
         call.unread_bytes += len(batch.value) + batch.count * ITEM_BYTES
         if not 0 <= batch.count <= len(batch.value) or call.unread_bytes > _UNREAD_BYTES_MAX:
             raise ProtocolError("a stream has exceeded its window, or its count of items is wrong")
@@ -251,8 +244,9 @@ class Caller(Circuit):
     def retire(self) -> None:
         """Take no new call. Those that have not left return to the driver, which chooses another circuit."""
         self.is_retired = True
-        for call in list(self.queue):
-            self.withdraw(call, "its process does not respond")
+        for call, queued in list(self.queue.items()):
+            if queued is not self._in_parts:
+                self.withdraw(call, "its process does not respond")
 
     def is_time_to_open_again(self, now: float) -> bool:
         """Return whether to repeat an unanswered ``Open``. The pauses grow to ``PING_SECONDS``."""
@@ -280,7 +274,7 @@ class Caller(Circuit):
             self._shrink_window()
             self._send_waiting(now)  # a call that was withdrawn or given up may have left room
         if now >= self._progress_at + patience:
-            reason = "earlier calls leave no room" if self.is_open else "its process does not respond"
+            reason = "its process runs too many calls" if self.is_open else "its process does not respond"
             for call in [call for call in self.queue if now >= call.deadline]:
                 self.withdraw(call, reason)
         if self._calls or self.queue:
@@ -291,13 +285,13 @@ class Caller(Circuit):
 
     def close(self, close: Close) -> None:
         """End all calls. Those that come after the ``close.delivered`` packets can never start."""
-        self.is_closed = self.is_retired = True
+        self._close()
+        self.is_retired = True
         unsent = _UNSENT_OUTCOMES[close.cause]
         reason = close.reason.encode()
         for call in [*self._calls.values(), *self.queue]:
-            is_unsent = not call.number or call.packet >= close.delivered or self._discard_start_of(call)
+            is_unsent = not call.number or call.packet >= close.delivered
             self._end(call, unsent if is_unsent and not call.has_started else Outcome.LOST, reason)
-        self._backlog.clear()
 
     def close_locally(self, reason: str) -> None:
         """Like ``close``, if nothing is known of the packets that have left."""

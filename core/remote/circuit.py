@@ -4,6 +4,11 @@ The window keeps load out of the members: what exceeds it waits at its sender. I
 acknowledges within two ticks, as in TCP's slow start. Each tick cuts it to what was acknowledged since the
 previous tick. So the bytes in flight are about what the path delivers in half a second, or else the minimum
 of the window. A ping waits only behind them.
+
+The circuits of an endpoint share one minimum, and each circuit uses the smaller share of its two ends. So
+many circuits on one narrow link have about as much in flight as a single one.
+
+One value at a time is sent in parts. Another frame overtakes it in its turn, if it fits into the window.
 """
 
 from __future__ import annotations
@@ -15,20 +20,26 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 
-from .frames import STREAM_BATCH_BYTES, VALUE_BYTES_MAX, Batch, Part, ToCallee, ToCaller, ValueFrame
+from .frames import STREAM_BATCH_BYTES, VALUE_BYTES_MAX, Batch, Part, ToCallee, ToCaller
 from .packets import HEADER, HEADER_BYTES, Link, ProtocolError
+from .send_queue import Queued, SendQueue
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 #: The interval at which a driver calls ``Endpoint.tick``.
 TICK_SECONDS: Final = 0.25
-WINDOW_BYTES_MIN: Final = 64 << 10
+#: The minimum windows of all circuits of an endpoint together, and the range of the share of one.
+SHARED_WINDOW_BYTES: Final = 128 << 10
+SHARE_BYTES_MIN: Final = 2 << 10
+SHARE_BYTES_MAX: Final = 64 << 10
 WINDOW_BYTES_MAX: Final = 2 << 20
 #: No frame has more bytes than this, apart from its value.
 FRAME_BYTES: Final = 32
 
-_PART_BYTES_MIN: Final = 16 << 10
+_GROWTH_BYTES_MAX: Final = WINDOW_BYTES_MAX - SHARE_BYTES_MAX
+#: A part has at least this fraction of the minimum window, and may exceed the window by that.
+_PARTS_PER_SHARE: Final = 4
 _PART_BYTES_MAX: Final = 128 << 10
 #: A batch of this size becomes a packet. With one more part, it is still below ``PACKET_BYTES_MAX``.
 _BATCH_BYTES: Final = 64 << 10
@@ -64,9 +75,22 @@ class Shared:
     ready: dict[Any, None] = field(default_factory=dict)
     #: The tasks that wait for their start or run, also those of closed circuits.
     open_tasks: int = 0
+    #: The results and the items that wait for the windows of all callees.
+    unsent_bytes: int = 0
+    #: Those of their values that have found no room, so that equal ones can share their memory.
+    excess_values: dict[bytes, bytes] = field(default_factory=dict)
+    #: The number of open circuits, and the share of each in ``SHARED_WINDOW_BYTES``.
+    circuits: int = 0
+    window_min: int = SHARE_BYTES_MAX
     serials: Iterator[int] = field(default_factory=count)
     #: That of the last value which has arrived in parts, until the next tick.
     last_buffer: bytearray | None = None
+
+    def count_circuits(self, change: int) -> None:
+        """Record that a circuit was opened (1) or closed (-1)."""
+        self.circuits += change
+        share = SHARED_WINDOW_BYTES // max(self.circuits, 1)
+        self.window_min = min(max(share, SHARE_BYTES_MIN), SHARE_BYTES_MAX)
 
     def take_buffer(self) -> bytearray:
         """Return a buffer for parts. A new one would double the cost of a large call, in page faults."""
@@ -97,7 +121,6 @@ class Circuit:
     Attributes:
         link: Its first link. None: the caller waits for its endpoint to get one.
         received_packets: Those with frames.
-        backlog_bytes: The size of the frames that wait for the window.
     """
 
     #: The kind of its packets, and the decoder for those of the other end.
@@ -110,13 +133,14 @@ class Circuit:
         self.service = service
         self.is_closed = False
         self.received_packets = 0
-        self.backlog_bytes = 0
         self._shared = shared
         self._sent_packets = 0
         self._is_dirty = False
         self._batch: list[ToCallee | ToCaller] = []
         self._batch_bytes = 0
-        self._window = WINDOW_BYTES_MIN
+        self._window = self._window_min = SHARE_BYTES_MIN  # until the other end has told its share
+        self._growth = 0  # of the window, beyond its minimum
+        self._own_share = self._other_share = 0  # those that ``_window_min`` follows; see ``Batch``
         self._in_flight = 0  # the bytes of the batch and of the unacknowledged packets
         self._unacknowledged: deque[int] = deque()  # the size of each such packet
         self._acknowledged_in_tick = 0
@@ -124,22 +148,22 @@ class Circuit:
         self._late_bytes = 0  # at the last tick: those that were already in flight at the tick before
         self._due_packets = 0  # these must be acknowledged after ``_ticks_until_due``
         self._ticks_until_due = _ACKNOWLEDGMENT_TICKS
-        self._backlog: deque[ValueFrame] = deque()
-        self._sent_of_first = 0  # the bytes of the first value in the backlog that were sent as parts
+        self._queue = SendQueue()
+        self._in_parts: Queued | None = None  # the frame in the queue that was sent in part
+        self._sent_of_parts = 0  # the bytes of its value
         self._parts: _Parts | None = None  # those of the next value
         self._parts_bytes = 0
+        shared.count_circuits(1)
+
+    def _close(self) -> None:
+        self.is_closed = True
+        self._shared.count_circuits(-1)
 
     # Sending.
 
-    def _send_value(self, frame: ValueFrame) -> None:
-        """Send a frame after all earlier ones with values, once the window has room."""
-        size = len(frame.value) + FRAME_BYTES
-        if self._backlog or self._in_flight + size > self._window or size > _PART_BYTES_MAX:
-            self._backlog.append(frame)
-            self.backlog_bytes += size
-            self._send_backlog()
-        else:
-            self._send_now(frame, size)
+    def _fits(self, size: int) -> bool:
+        """Return whether a frame of this size needs no place in the queue."""
+        return not self._queue.length and self._in_flight + size <= self._window and size <= _PART_BYTES_MAX
 
     def _send_now(self, frame: ToCallee | ToCaller, size: int = FRAME_BYTES) -> None:
         """Add a frame to the next packet, whatever the window. It may overtake the backlog."""
@@ -157,42 +181,85 @@ class Circuit:
             self._is_dirty = True
             self._shared.dirty.append(self)
 
-    def _send_backlog(self) -> None:
-        """Send as much of the backlog as the window allows, but leave any further packet to ``flush``.
+    def _send_queued(self) -> None:
+        """Send as much of the queue as the window allows, but leave any further packet to ``flush``.
 
         The driver writes each packet before the next one exists. The copies of a large value then reuse
         the same memory, which costs half as much as touching new pages.
         """
-        while self._backlog and self._in_flight < self._window and self._batch_bytes < _BATCH_BYTES:
-            frame = self._backlog[0]
-            start = self._sent_of_first
-            size = min(max(self._window - self._in_flight, _PART_BYTES_MIN), _PART_BYTES_MAX)
-            if len(frame.value) - start > size:
-                piece: Any = memoryview(frame.value)[start : start + size]  # encoded like bytes
-                self._sent_of_first += size
-                self._send_now(Part(piece), size + FRAME_BYTES)
-            else:
-                self._backlog.popleft()
-                self.backlog_bytes -= len(frame.value) + FRAME_BYTES
-                self._sent_of_first = 0
-                frame.value = frame.value[start:]
-                self._send_now(frame, len(frame.value) + FRAME_BYTES)
+        while self._queue.length and self._in_flight < self._window and self._batch_bytes < _BATCH_BYTES:
+            room = max(self._window - self._in_flight, self._window_min // _PARTS_PER_SHARE)
+            room = min(room, _PART_BYTES_MAX)
+            queued = self._next_frame(room)
+            if queued is None:
+                return
+            self._send_from(queued, room)
+
+    def _next_frame(self, room: int) -> Queued | None:
+        if self._may_send_next():
+            for queued in self._queue.candidates():
+                if self._in_parts in (None, queued) or (self._other_share and queued.size <= room):
+                    return queued
+        return self._in_parts
+
+    def _send_from(self, queued: Queued, room: int) -> None:
+        """Send the next part of a frame's value, or the frame with the rest."""
+        frame = queued.frame
+        if queued.unencoded is not None:
+            frame.value = queued.unencoded.encode()
+            queued.unencoded = None
+        start = self._sent_of_parts if queued is self._in_parts else 0
+        size = min(len(frame.value) - start, room)
+        self._queue.charge(queued, size + FRAME_BYTES)
+        if start + size < len(frame.value):
+            piece: Any = memoryview(frame.value)[start : start + size]  # encoded like bytes
+            self._in_parts = queued
+            self._sent_of_parts = start + size
+            self._send_now(Part(piece), size + FRAME_BYTES)
+            return
+        self._remove(queued)
+        self._before_sending(queued)
+        frame.value = frame.value[start:]
+        frame.overtakes = self._in_parts is not None
+        self._send_now(frame, size + FRAME_BYTES)
+
+    def _remove(self, queued: Queued) -> bool:
+        """Take a frame from the queue. Return whether the other end has parts of it."""
+        self._queue.remove(queued)
+        if queued is not self._in_parts:
+            return False
+        self._in_parts = None
+        return True
+
+    def _may_send_next(self) -> bool:
+        """Return whether another frame may leave the queue, if the window has room."""
+        return True
+
+    def _before_sending(self, queued: Queued) -> None:
+        """Complete a frame that has waited, and record that it is sent."""
+        raise NotImplementedError
+
+    def _grant(self) -> int | None:
+        """Return ``Batch.credit``."""
+        return None
 
     def flush(self, now: float) -> None:
         """Turn the collected frames into a packet. If more can follow, the circuit is dirty again."""
         self._is_dirty = False
         if not self.is_closed:
             self._send_batch()
-            if self._backlog:
+            if self._queue.length:
                 self._send_waiting(now)
 
     def _send_waiting(self, now: float) -> None:
         """Continue with what has waited for room."""
-        self._send_backlog()
+        self._send_queued()
 
     def _send_batch(self) -> None:
         assert self.link is not None
-        body = _encode(Batch(self.received_packets, 2 * self._in_flight >= self._window, self._batch))
+        is_half_full = 2 * self._in_flight >= self._window
+        window_min = self._shared.window_min
+        body = _encode(Batch(self.received_packets, is_half_full, self._batch, window_min, self._grant()))
         self.link.send(HEADER.pack(HEADER_BYTES + len(body), self.KIND, self.id) + body)
         self._sent_packets += 1
         self._unacknowledged.append(self._batch_bytes)
@@ -201,7 +268,8 @@ class Circuit:
 
     def _shrink_window(self) -> None:
         """In a tick: limit the window to what the path has delivered since the previous one."""
-        self._window = max(WINDOW_BYTES_MIN, min(self._window, self._acknowledged_in_tick))
+        self._growth = max(0, min(self._growth, self._acknowledged_in_tick - self._window_min))
+        self._window = self._window_min + self._growth
         self._late_bytes = max(0, self._in_flight_at_tick - self._acknowledged_in_tick)
         self._in_flight_at_tick = self._in_flight
         self._acknowledged_in_tick = 0
@@ -220,8 +288,8 @@ class Circuit:
 
     # Receiving.
 
-    def _read(self, data: bytes) -> list[Any]:
-        """Return the frames of a packet, and apply its acknowledgment. Raises ``ProtocolError``."""
+    def _read(self, data: bytes) -> Batch[Any]:
+        """Return the body of a packet, and apply its acknowledgment. Raises ``ProtocolError``."""
         try:
             batch: Batch[Any] = self.DECODER.decode(memoryview(data)[HEADER_BYTES:])
         except (ValueError, RecursionError) as problem:
@@ -236,12 +304,20 @@ class Circuit:
             size += unacknowledged.popleft()
         self._in_flight -= size
         self._acknowledged_in_tick += size
+        if batch.window_min != self._other_share or self._shared.window_min != self._own_share:
+            self._set_shares(batch.window_min)
         # On a slow link, a large packet is acknowledged late and at once. That shows no spare capacity.
-        if self._window < WINDOW_BYTES_MAX and self._acknowledged_in_tick > self._late_bytes:
-            self._window = min(self._window + size, WINDOW_BYTES_MAX)
+        if self._growth < _GROWTH_BYTES_MAX and self._acknowledged_in_tick > self._late_bytes:
+            self._growth = min(self._growth + size, _GROWTH_BYTES_MAX)
+        self._window = self._window_min + self._growth
         if batch.wants_acknowledgment:
             self._mark_dirty()
-        return batch.frames
+        return batch
+
+    def _set_shares(self, other_share: int) -> None:
+        self._own_share = self._shared.window_min
+        self._other_share = other_share
+        self._window_min = min(self._own_share, max(other_share or SHARE_BYTES_MAX, SHARE_BYTES_MIN))
 
     def _add_part(self, part: Part) -> None:
         self._parts_bytes += len(part.value) + FRAME_BYTES

@@ -1,8 +1,8 @@
 """The circuits and the links of one event loop that calls or serves.
 
 A driver passes in bytes with ``receive``, and calls ``tick`` every ``TICK_SECONDS``. After any step, it
-carries out what ``take_requests``, ``take_cancelled``, ``take_changed`` and ``next_task`` return, and calls
-``flush`` while ``has_output``. It reads and changes no other state of the endpoint.
+carries out what ``take_requests`` returns, and then ``next_work`` until there is none. It reads and changes
+no other state of the endpoint.
 
 An endpoint opens and accepts circuits only on its newest link. An older one is *retired*: it carries its open
 calls to their end. Calls to the endpoint itself use a link that ``flush`` feeds back.
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from .callee import SILENT_CALLER, Callee, Task
 from .caller import Call, Caller
@@ -70,6 +70,8 @@ class ReplaceLink:
 
 
 Request: TypeAlias = RenewToken | SendReport | OpenShortcut | ReplaceLink
+#: These ask for ``take_cancelled``, ``take_changed``, ``next_task`` and ``flush`` of an ``Endpoint``.
+Work: TypeAlias = Literal["cancel", "wake", "start", "flush"]
 
 
 class Endpoint:
@@ -110,29 +112,28 @@ class Endpoint:
         self._requests.clear()
         return requests
 
-    def take_cancelled(self) -> Sequence[Task]:
+    def next_work(self) -> Work | None:
+        """Return what the driver has to do next; None if there is nothing."""
+        shared = self.shared
+        if shared.cancelled:
+            return "cancel"
+        if shared.changed:
+            return "wake"
+        if shared.ready:
+            return "start"
+        return "flush" if shared.dirty or shared.unsent else None
+
+    def take_cancelled(self) -> list[Task]:
         """Return and forget the tasks that the driver must cancel."""
         tasks = self.shared.cancelled
-        if not tasks:
-            return ()
         self.shared.cancelled = []
         return tasks
 
-    def take_changed(self) -> Sequence[Waitable]:
+    def take_changed(self) -> list[Waitable]:
         """Return and forget the calls and the tasks whose waiters the driver must wake."""
         changed = self.shared.changed
-        if not changed:
-            return ()
         self.shared.changed = []
         return changed
-
-    def has_waiting_tasks(self) -> bool:
-        """Return whether ``next_task`` may have a task."""
-        return bool(self.shared.ready)
-
-    def has_output(self) -> bool:
-        """Return whether ``flush`` has work."""
-        return bool(self.shared.dirty or self.shared.unsent)
 
     # Calls and tasks.
 
@@ -173,7 +174,7 @@ class Endpoint:
     @property
     def has_unsent_results(self) -> bool:
         """Whether results or items wait for a window."""
-        return any(circuit.backlog_bytes for circuit in self._callees.values())
+        return self.shared.unsent_bytes > 0
 
     # Links.
 
@@ -315,7 +316,7 @@ class Endpoint:
     def flush(self, now: float) -> list[tuple[Link, bytes]]:
         """Return the next bytes to write on each link, and deliver the packets to the endpoint itself.
 
-        A driver repeats this while ``has_output``.
+        More may follow; see ``next_work``.
         """
         shared = self.shared
         dirty = shared.dirty

@@ -1,6 +1,9 @@
 """The frames that the two ends of a circuit exchange. A packet has a ``Batch`` of them.
 
 Values are opaque here. A large one is sent as several ``Part`` frames, and its own frame has the rest.
+A frame with ``overtakes`` comes between those, and has all of its own value.
+
+A build of 0.3 ignores the last fields that have defaults, and does not send them.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ STREAM_WINDOW_BYTES: Final = 256 << 10
 STREAM_BATCH_BYTES: Final = 64 << 10
 #: An item takes this much of its stream's window, in addition to its encoding.
 ITEM_BYTES: Final = 32
+#: A call takes this much of its circuit's credit, in addition to its arguments.
+CALL_BYTES: Final = 2 << 10
 
 
 class Outcome(IntEnum):
@@ -49,6 +54,7 @@ class Describe(_Frame, tag=1):
     """Gives the next number, from 0, to the name and the types of a method."""
 
     value: bytes
+    overtakes: bool = False
 
 
 class Start(_Frame, tag=2):
@@ -58,6 +64,7 @@ class Start(_Frame, tag=2):
     instance: int
     signature: int  # see ``Describe``
     value: bytes
+    overtakes: bool = False
 
 
 class Discard(_Frame, tag=3):
@@ -95,6 +102,7 @@ class Items(_Frame, tag=8):
     call: int
     count: int
     value: bytes
+    overtakes: bool = False
 
 
 class End(_Frame, tag=9):
@@ -103,6 +111,7 @@ class End(_Frame, tag=9):
     call: int
     outcome: Outcome
     value: bytes
+    overtakes: bool = False
 
 
 ToCallee: TypeAlias = Start | Cancel | Credit | Pong | Describe | Part | Discard
@@ -117,3 +126,7 @@ class Batch(msgspec.Struct, Generic[Frame], array_like=True, gc=False):
     acknowledged: int  # how many packets of this circuit the sender has received
     wants_acknowledgment: bool  # otherwise, it may wait for the next packet
     frames: list[Frame]
+    #: The circuit's share of the sender's minimum window. 0: the sender cannot read a frame that overtakes.
+    window_min: int = 0
+    #: From the callee: send no further call once all calls so far have taken this much. None: no limit.
+    credit: int | None = None

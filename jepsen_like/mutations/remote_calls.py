@@ -44,9 +44,9 @@ def _cancel_without_waiting(self: Caller, call: Call, now: float) -> None:
 
 
 def _close_without_cancelling(self: Callee) -> None:
-    self.is_closed = True
-    self._backlog.clear()
-    self.backlog_bytes = 0
+    self._close()
+    for number in list(self._unsent):
+        self._drop_unsent(number)
 
 
 def _no_conditions_for_instances(self: KeyFence) -> list[Compare]:

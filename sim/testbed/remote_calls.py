@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -123,8 +122,6 @@ class RemoteCalls:
         self._numbers = count(1)
         self._streams: dict[Stream[Any], _OpenCall] = {}
         self._by_attempt: dict[Call, _OpenCall] = {}
-        #: By circuit, the attempts that may still wait for their numbers, which they get in this order.
-        self._queued: dict[int, deque[tuple[Call, _OpenCall]]] = defaultdict(deque)
         #: By circuit and number, the calls whose tasks have not started. Their callers may be gone.
         self._sent: dict[tuple[int, int], _OpenCall] = {}
         self._running: dict[object, tuple[_OpenCall, RemoteTask]] = {}
@@ -139,6 +136,7 @@ class RemoteCalls:
             stack.enter_context(wrapped_async(Stream, "_refill", self._refill_stream))
             stack.enter_context(wrapped_async(Stream, "__aexit__", self._exit_stream))
             stack.enter_context(wrapped(Caller, "start", self._start_attempt))
+            stack.enter_context(wrapped(Caller, "_number", self._number_attempt))
             stack.enter_context(wrapped(Caller, "cancel", self._cancel_attempt))
             stack.enter_context(REMOTE_TASKS.sending_to(self._on_task))
             stack.enter_context(report_served_blocks(self._awaits.start))
@@ -167,7 +165,6 @@ class RemoteCalls:
         attempt = call.attempt
         if attempt is not None:
             call.event.has_response = attempt.outcome in _RESPONSES
-            self._index_sent(attempt.circuit.id)
             del self._by_attempt[attempt]
             call.attempt = None
         if current_timeline() is not None:  # otherwise the test has ended, and the call has outlasted it
@@ -248,7 +245,7 @@ class RemoteCalls:
                 del self._by_attempt[call.attempt]
             call.attempt = attempt
             self._by_attempt[attempt] = call
-            self._queued[circuit.id].append((attempt, call))
+            self._index_sent(attempt)
         return attempt
 
     def _cancel_attempt(
@@ -259,13 +256,16 @@ class RemoteCalls:
         if call is not None and attempt.outcome is None:  # otherwise it has never left the process
             self._note(call, "cancel", f"cancels {call.method} at {call.key!r}")
 
-    def _index_sent(self, circuit_id: int) -> None:
-        """Move the attempts that have left the queue of a circuit to ``_sent``."""
-        queue = self._queued[circuit_id]
-        while queue and (queue[0][0].number or queue[0][0].outcome is not None):
-            attempt, call = queue.popleft()
-            if attempt.number:
-                self._sent[circuit_id, attempt.number] = call
+    def _number_attempt(
+        self, original: Callable[..., None], circuit: Caller, attempt: Call, *args: Any
+    ) -> None:
+        original(circuit, attempt, *args)
+        self._index_sent(attempt)
+
+    def _index_sent(self, attempt: Call) -> None:
+        """Add an attempt to ``_sent`` if it has left, which it may do during its start or later."""
+        if attempt.number and attempt in self._by_attempt:
+            self._sent[attempt.circuit.id, attempt.number] = self._by_attempt[attempt]
 
     # -- the callee -------------------------------------------------------------------------------
 
@@ -280,7 +280,6 @@ class RemoteCalls:
         host = running_host()
         if host is None:  # a fixture's thread is not part of the run
             return
-        self._index_sent(event.task.circuit.id)
         call = self._sent.pop((event.task.circuit.id, event.task.number), None)
         if call is None:
             return

@@ -38,6 +38,7 @@ NOT_DRIVERS = {
     "net/client/bridges/asyncio_bridge.py",
     "net/client/bridges/asyncio_cancellation.py",
     "net/client/bridges/asyncio_loop.py",
+    "net/client/bridges/asyncio_turns.py",
     "net/client/bridges/blocking_bridge.py",
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",

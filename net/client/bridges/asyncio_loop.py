@@ -33,6 +33,7 @@ from .asyncio_cancellation import (
     shield_from_anyio,
     uses_anyio,
 )
+from .asyncio_turns import asyncio_turns
 from .bridge import ITEMS_PER_YIELD
 
 if TYPE_CHECKING:
@@ -229,6 +230,7 @@ class AsyncioLoop:
         self._client = client
         self._on_end = on_end
         self._now = client.world.clock.monotonic
+        self.turns = asyncio_turns(self._now)
         self._tasks = _Tasks(loop)
         self._driver: Driven
         self._timer: asyncio.TimerHandle

@@ -163,17 +163,17 @@ class EndpointDriver:
         self._is_flushing = True
         endpoint = self.endpoint
         try:
-            while True:
-                while cancelled := endpoint.take_cancelled():
-                    self._host.cancel_tasks(cancelled)
-                for owner in endpoint.take_changed():
-                    self.loop.wake(owner)
-                if endpoint.has_waiting_tasks():
+            while work := endpoint.next_work():
+                if work == "flush":
+                    for link, data in endpoint.flush(self.now()):
+                        if wire := self._wires.get(link):
+                            wire.writer.write(data)
+                elif work == "wake":
+                    for owner in endpoint.take_changed():
+                        self.loop.wake(owner)
+                elif work == "start":
                     self._host.start_tasks()
-                if not endpoint.has_output():
-                    return
-                for link, data in endpoint.flush(self.now()):
-                    if wire := self._wires.get(link):
-                        wire.writer.write(data)
+                else:
+                    self._host.cancel_tasks(endpoint.take_cancelled())
         finally:
             self._is_flushing = False

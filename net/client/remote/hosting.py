@@ -10,11 +10,15 @@ from functools import lru_cache, partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from tercet.core.remote.callee import Task
 from tercet.core.remote.circuit import Waitable
 from tercet.core.remote.frames import Outcome
+from tercet.core.remote.send_queue import Unencoded
 from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTaskEvent
 from tercet.net.common.tasks import BUSY_SECONDS_MAX
+from tercet.net.common.turns import Party, Place
 from tercet.net.common.user_errors import exc_info_of
 
 from ...values.signatures import Mismatch, OtherCaller
@@ -26,9 +30,7 @@ from .loop import TaskGroup
 from .method import RemoteMethod, remote_methods, served_class, service_of
 from .signature import read_declaration
 
-#: The tasks that begin in one iteration of the loop. An embedded member shares that loop.
-STARTS_MAX: Final = 64
-#: Likewise for the tasks that are cancelled, as after the loss of a caller with thousands of calls.
+#: The tasks that are cancelled in one iteration of the loop, as after the loss of a caller with thousands.
 CANCELS_MAX: Final = 256
 #: A generator whose timeouts end this many waits for its reader in a row then waits regardless of them.
 _OVERRUNS_MAX: Final = 4
@@ -113,7 +115,7 @@ class MethodRunner:
         self._driver = driver
         self._loop = driver.loop
         self._starting: dict[Task, Instance] = {}  # spawned, and not yet running
-        self._running: dict[Task, Instance] = {}
+        self._running: dict[Task, tuple[Instance, Place]] = {}  # some may still wait for their first turn
         self._postponed: list[Task] = []  # running, and to be cancelled in the next iterations
         self._logged: dict[tuple[str, tuple[str, ...]], tuple[float, int]] = {}  # the time, and errors since
 
@@ -156,8 +158,8 @@ class MethodRunner:
     # What the driver calls.
 
     def start_tasks(self) -> None:
-        """Spawn tasks for the waiting calls, but no more than ``STARTS_MAX`` before one of them has begun."""
-        while len(self._starting) < STARTS_MAX and (task := self._driver.endpoint.next_task()):
+        """Spawn a task for each call that has arrived. The callers' credit limits their number."""
+        while task := self._driver.endpoint.next_task():
             instance = self.instances.get(task.instance)
             # The permission of a circuit covers only its own class.
             if instance is None or not instance.is_open or instance.service != task.circuit.service:
@@ -175,7 +177,9 @@ class MethodRunner:
     def _cancel(self, task: Task, *, is_one_of_many: bool) -> None:
         if instance := self._starting.pop(task, None):
             self._end(task, instance, Outcome.ABSENT, b"")
-        elif instance := self._running.get(task):
+        elif task in self._running:
+            instance, place = self._running[task]
+            place.move_to_front()
             # A generator that waits for its reader is woken anyway, and must then get the cancellation.
             if is_one_of_many and instance.is_open and not task.waiters:
                 self._postponed.append(task)
@@ -192,7 +196,8 @@ class MethodRunner:
             self._loop.call_soon(self._cancel_postponed)
 
     def _cancel_running(self, task: Task) -> None:
-        if instance := self._running.get(task):
+        if task in self._running:
+            instance, _ = self._running[task]
             is_lost = instance.is_lost or (instance.held is not None and instance.held.lease.lost)
             instance.group.cancel(task.runner, is_urgent=is_lost)
 
@@ -203,35 +208,49 @@ class MethodRunner:
         instance = self._starting.pop(task, None)
         if instance is None:
             return
-        self._running[task] = instance
-        outcome = Outcome.ABSENT
-        value = b""
+        circuit = task.circuit
+        if circuit.party is None:
+            circuit.party = Party()
+        place = Place(circuit.party)
+        self._running[task] = (instance, place)
+        outcome: Outcome | None = None
+        value: bytes | Unencoded = b""
         try:
-            await self._loop.check_start()
-            is_lost = instance.held is not None and instance.held.lost
-            if instance.is_open and not is_lost and task.circuit.may_start(task, self._driver.now()):
-                outcome = Outcome.INTERRUPTED
-                outcome, value = await self._call(task, instance)
+            outcome, value = await self._loop.turns.pace(self._begin_and_call(task, instance), place)
         finally:
             del self._running[task]
+            if outcome is None:
+                outcome = Outcome.INTERRUPTED if task.has_begun else Outcome.ABSENT
             self._end(task, instance, outcome, value)
 
-    def _end(self, task: Task, instance: Instance, outcome: Outcome, value: bytes) -> None:
+    async def _begin_and_call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes | Unencoded]:
+        """Wait for room, and then run the method, unless its instance or its caller has gone."""
+        circuit = task.circuit
+        while not (task.is_cancelled or circuit.ask_for_room(task)):
+            await self._loop.wait(task)
+        await self._loop.check_start()
+        is_lost = instance.held is not None and instance.held.lost
+        if not instance.is_open or is_lost or not circuit.may_start(task, self._driver.now()):
+            return Outcome.ABSENT, b""
+        circuit.begin(task)
+        if self._driver.endpoint.next_work():  # credit for the caller, or the turn of the next task in line
+            self._loop.flush_soon()
+        return await self._call(task, instance)
+
+    def _end(self, task: Task, instance: Instance, outcome: Outcome, value: bytes | Unencoded) -> None:
         task.circuit.end(task, outcome, value)
         task.runner = None
         del instance.tasks[task]
         if not instance.tasks and instance.waiters:
             self._loop.wake(instance)
         # Other tasks that have begun in this iteration may be about to add their results to the batch.
-        if self._starting:
+        if self._starting or self._loop.turns.is_contended:
             self._loop.flush_soon()
         else:
             self._driver.flush()
 
-    async def _call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes]:
+    async def _call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes | Unencoded]:
         """Decode the arguments, and run the method."""
-        if self._driver.endpoint.has_waiting_tasks():
-            self._loop.flush_soon()  # which spawns further tasks
         binding = _bind(instance.kind, task.signature)
         if isinstance(binding, Failure):
             return Outcome.FAILED, binding.encode()
@@ -256,9 +275,9 @@ class MethodRunner:
                 await self._loop.check_start()
                 if task.is_cancelled:
                     return Outcome.INTERRUPTED, b""
-                value = b""
+                value: bytes | Unencoded = b""
             else:
-                value = method.signature.encode_result(await running)
+                value = _sendable(await running, method, task)
             label = "returned"
             if caller is not None and caller.result_problem:
                 return Outcome.FAILED, refusal(caller.result_problem, Kind.UNREADABLE).encode()
@@ -357,13 +376,19 @@ class MethodRunner:
 
     async def _wait_for_reader(self, task: Task, *, is_shielded: bool) -> None:
         def may_continue() -> bool:
-            return task.credit > 0 or task.is_cancelled
+            return task.is_cancelled or (task.credit > 0 and task.circuit.ask_for_room(task))
 
-        if is_shielded:
-            await self._loop.wait_shielded(task, may_continue)
-        while not may_continue():
-            await self._loop.wait(task)
-        await self._loop.checkpoint()
+        try:
+            if is_shielded:
+                await self._loop.wait_shielded(task, may_continue)
+            await self._loop.checkpoint()
+            while not may_continue():  # last, so that no other generator takes the room before the next item
+                await self._loop.wait(task)
+        finally:
+            task.circuit.leave_line(task)
+            self._loop.flush_soon()
+        if task.is_cancelled:
+            await self._loop.checkpoint()
 
     def _report(self, error: BaseException, method: RemoteMethod[..., Any, Any], instance: Instance) -> None:
         """Log an unexpected exception. The caller may be gone, or may take it for a fault."""
@@ -378,6 +403,14 @@ class MethodRunner:
         self._logged[source] = (now, 0)
         others = f", like {omitted} calls since the last such record" if omitted else ""
         LOGGER.error("%s at %r has failed%s", method, instance.key, others, exc_info=exc_info_of(error))
+
+
+def _sendable(result: object, method: RemoteMethod[..., Any, Any], task: Task) -> bytes | Unencoded:
+    """Check and encode a result. Without room, keep no copy of one that cannot change before it is sent."""
+    data = method.signature.encode_result(result)
+    if type(result) in (bytes, str) and not task.circuit.has_room():
+        return Unencoded(len(data), partial(msgspec.msgpack.encode, result))
+    return data
 
 
 def _refusal_of_arguments(error: Exception, task: Task) -> Failure:

@@ -11,6 +11,7 @@ import trio
 
 from tercet.core.remote.circuit import Waitable
 from tercet.core.remote.packets import Link
+from tercet.net.common.turns import Turns
 from tercet.net.connections.pipes import Pipe
 
 T = TypeVar("T")
@@ -52,6 +53,8 @@ class TaskGroup(Protocol):
 
 class ApplicationLoop(Protocol):
     """The event loop of the application. The *client's loop* is the same on Trio, and a thread on asyncio."""
+
+    turns: Turns
 
     def start(self, driver: Driven, attach: Callable[[], Awaitable[None]]) -> None:
         """Call ``driver.tick`` every ``TICK_SECONDS``, and run ``attach`` on the client's loop.

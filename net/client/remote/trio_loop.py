@@ -12,6 +12,7 @@ import trio
 from trio.lowlevel import Abort, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
 from tercet.core.remote.circuit import TICK_SECONDS, Waitable
+from tercet.net.common.turns import trio_turns
 from tercet.net.common.wakeup import NOTHING, Waker
 from tercet.net.connections.pipes import Pipe
 
@@ -50,6 +51,7 @@ class TrioLoop:
     checkpoint = staticmethod(trio.lowlevel.checkpoint)
 
     def __init__(self, client: RpcClient) -> None:
+        self.turns = trio_turns(client.world.clock)
         self._client = client
         self._driver: Driven
         self._flusher = Waker()

@@ -6,13 +6,19 @@ from collections import Counter
 
 import pytest
 
-from tercet.core.remote import caller as caller_module
-from tercet.core.remote.callee import BACKLOG_BYTES_MAX, RESERVED_TASKS, TASKS_MAX
+from tercet.core.remote.callee import (
+    CREDIT_BYTES_MAX,
+    RESERVED_TASKS,
+    TASKS_MAX,
+    UNSENT_BYTES_MAX,
+    UNSENT_BYTES_MAX_FOR_OTHERS,
+    WAITING_BYTES_MAX,
+)
 from tercet.core.remote.caller import GIVE_UP_SECONDS
-from tercet.core.remote.frames import STREAM_WINDOW_BYTES, VALUE_BYTES_MAX, Outcome
+from tercet.core.remote.frames import CALL_BYTES, STREAM_WINDOW_BYTES, VALUE_BYTES_MAX, Outcome
 from tercet.core.remote.packets import SILENCE_SECONDS
 
-from tests.support.core.remote.network import INSTANCE, TIMEOUT_SECONDS, Network
+from tests.support.core.remote.network import INSTANCE, TIMEOUT_SECONDS, Network, Process
 
 
 def opened(processes: int = 2) -> Network:
@@ -154,8 +160,8 @@ def test_process_runs_a_limited_number_of_calls_and_reserves_some_for_other_call
     callee, flooder, *others = network.processes
     flood = [flooder.call(callee, waits=True) for _ in range(TASKS_MAX)]
     network.settle()
-    outcomes = Counter(attempt.outcome for attempt in flood)
-    assert outcomes == {None: TASKS_MAX - RESERVED_TASKS, Outcome.BUSY: RESERVED_TASKS}
+    stages = Counter((attempt.is_running, bool(attempt.call.number)) for attempt in flood)
+    assert stages == {(True, True): TASKS_MAX - RESERVED_TASKS, (False, False): RESERVED_TASKS}
     started = []
     for other in others:
         attempts = [other.call(callee, waits=True) for _ in range(60)]
@@ -164,7 +170,51 @@ def test_process_runs_a_limited_number_of_calls_and_reserves_some_for_other_call
     assert started == [50] * 10 + [0]
     assert callee.endpoint.shared.open_tasks == TASKS_MAX
     callee.finish(flood[0])
-    assert network.wait(others[-1].call(callee)) is Outcome.RETURNED
+    network.run(0.25)
+    assert sum(attempt.is_running for attempt in attempts) == 1
+
+
+def test_calls_without_credit_are_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.core.remote.callee.TASKS_MAX", 3)
+    network = opened()
+    caller, callee = network.processes
+    attempts = [caller.call(callee, waits=True) for _ in range(5)]
+    network.settle()
+    assert [attempt.is_running for attempt in attempts] == [True, True, True, False, False]
+    network.run(TIMEOUT_SECONDS - 1)
+    callee.finish(attempts[0])
+    # The queue has moved, so the last call waits beyond its deadline.
+    assert (network.wait(attempts[4], TIMEOUT_SECONDS - 1), attempts[3].is_running) == (None, True)
+    assert network.wait(attempts[4], 1) is Outcome.NOT_SENT
+    assert (attempts[4].call.number, attempts[4].call.value) == (0, b"its process runs too many calls")
+
+
+def test_running_methods_hold_no_credit() -> None:
+    network = opened()
+    caller, callee = network.processes
+    count = 2 * WAITING_BYTES_MAX // VALUE_BYTES_MAX
+    attempts = [caller.call(callee, argument_bytes=VALUE_BYTES_MAX, waits=True) for _ in range(count)]
+    network.settle()
+    assert all(attempt.is_running for attempt in attempts)
+
+
+class Overloaded(Process):
+    """It finds no time to begin a method."""
+
+    def start_task(self, task: object) -> None:
+        pass
+
+
+@pytest.mark.parametrize(("callers", "credit"), [(1, CREDIT_BYTES_MAX), (16, WAITING_BYTES_MAX // 16)])
+def test_callers_share_the_credit_of_a_process(callers: int, credit: int) -> None:
+    network = Network(processes=1 + callers, process_type=Overloaded)
+    callee, *others = network.processes
+    size = 64 << 10
+    for caller in others:
+        for _ in range(40):
+            caller.call(callee, argument_bytes=size - CALL_BYTES)
+    network.run(1)
+    assert callee.endpoint.shared.open_tasks == callers * credit // size
 
 
 def test_unsent_results_hold_up_only_the_calls_of_their_caller() -> None:
@@ -174,27 +224,105 @@ def test_unsent_results_hold_up_only_the_calls_of_their_caller() -> None:
     caller.flush()
     caller.is_frozen = True
     network.settle()
-    assert sum(attempt.task is not None for attempt in attempts) == BACKLOG_BYTES_MAX >> 20
+    assert sum(attempt.task is not None for attempt in attempts) == UNSENT_BYTES_MAX >> 20
     assert callee.endpoint.has_unsent_results
-    assert network.wait(other.call(callee)) is Outcome.RETURNED
+    assert network.wait(other.call(callee, result_bytes=1 << 20)) is Outcome.RETURNED
     caller.is_frozen = False
     network.settle()
     assert {attempt.outcome for attempt in attempts} == {Outcome.RETURNED}
     assert not callee.endpoint.has_unsent_results
 
 
-def test_arguments_of_open_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller_module, "ARGUMENT_BYTES_MAX", 3000)
+@pytest.mark.parametrize("megabytes", [UNSENT_BYTES_MAX >> 20, UNSENT_BYTES_MAX_FOR_OTHERS >> 20])
+def test_another_method_passes_unsent_results_up_to_a_limit(megabytes: int) -> None:
     network = opened()
     caller, callee = network.processes
-    stream = caller.call(callee, argument_bytes=3000, items=0, waits=True)  # it counts only until it starts
-    attempts = [caller.call(callee, argument_bytes=1000, waits=True) for _ in range(5)]
+    attempts = [caller.call(callee, result_bytes=1 << 20, waits=True) for _ in range(megabytes + 2)]
     network.settle()
-    assert stream.is_running
-    assert [attempt.is_running for attempt in attempts] == [True, True, True, False, False]
-    network.run(TIMEOUT_SECONDS - 1)
-    callee.finish(attempts[0])
-    # The queue has moved, so the last call waits beyond its deadline.
-    assert (network.wait(attempts[4], TIMEOUT_SECONDS - 1), attempts[3].is_running) == (None, True)
-    assert network.wait(attempts[4], 1) is Outcome.NOT_SENT
-    assert attempts[4].call.value == b"earlier calls leave no room"
+    narrow(caller, 500_000)
+    for attempt in attempts:
+        callee.finish(attempt)
+    same = caller.call(callee)
+    other = caller.call(callee, items=1)
+    network.run(2)
+    may_pass = megabytes << 20 < UNSENT_BYTES_MAX_FOR_OTHERS
+    assert (same.outcome, other.outcome) == (None, Outcome.RETURNED if may_pass else None)
+
+
+def test_callers_share_the_budget_for_results() -> None:
+    network = Network(processes=7)
+    callee, *callers = network.processes
+    narrow(callee, 1_000_000)
+    for caller in callers:
+        for _ in range(20):
+            caller.call(callee, result_bytes=1 << 20)
+    network.run(2)
+    assert UNSENT_BYTES_MAX <= callee.endpoint.shared.unsent_bytes <= UNSENT_BYTES_MAX + 7 * (1 << 20)
+
+
+def test_streams_without_room_take_turns_with_new_ones() -> None:
+    network = opened()
+    caller, callee = network.processes
+    narrow(caller, 10_000_000)
+    streams = [caller.call(callee, items=1000, result_bytes=500_000) for _ in range(40)]
+    for _ in range(32):
+        network.run(0.25)
+        assert callee.endpoint.shared.unsent_bytes < UNSENT_BYTES_MAX + 1_000_000
+    assert min(stream.consumed for stream in streams) >= 1
+
+
+# Narrow links.
+
+
+def narrow(process: Process, bytes_per_second: int) -> None:
+    [socket] = process.sockets.values()
+    socket.bytes_per_second = socket.other.bytes_per_second = bytes_per_second
+
+
+@pytest.mark.parametrize("large", ["argument_bytes", "result_bytes"])
+def test_small_call_overtakes_large_values(large: str) -> None:
+    network = opened()
+    caller, callee = network.processes
+    narrow(caller, 500_000)
+    flood = [caller.call(callee, **{large: VALUE_BYTES_MAX}) for _ in range(4)]
+    network.run(1)
+    assert network.wait(caller.call(callee, items=2), 1) is Outcome.RETURNED  # its method is new
+    assert network.wait(flood[-1], 15) is Outcome.RETURNED
+
+
+def test_small_calls_do_not_starve_a_large_one() -> None:
+    network = opened()
+    caller, callee = network.processes
+    narrow(caller, 500_000)
+    for _ in range(400):
+        caller.call(callee, argument_bytes=10_000)
+    assert network.wait(caller.call(callee, argument_bytes=500_000), 3) is Outcome.RETURNED
+
+
+@pytest.mark.parametrize("large", ["argument_bytes", "result_bytes"])
+@pytest.mark.parametrize("hub_role", ["callee", "caller"])
+def test_many_circuits_share_a_narrow_link(large: str, hub_role: str) -> None:
+    network = Network(processes=62)
+    hub, bystander, *others = network.processes
+    narrow(hub, 500_000)
+    pairs = [(other, hub) if hub_role == "callee" else (hub, other) for other in others]
+    flood = [caller.call(callee, **{large: 200_000}) for caller, callee in pairs]
+    for _ in range(6):
+        network.run(0.5)
+        assert network.wait(bystander.call(hub), 2) is Outcome.RETURNED
+    assert {attempt.outcome for attempt in flood} == {None}
+
+
+@pytest.mark.parametrize("items", [None, 100])
+def test_cancelled_calls_send_none_of_their_queued_values(items: int | None) -> None:
+    network = opened()
+    caller, callee = network.processes
+    narrow(caller, 500_000)
+    attempts = [caller.call(callee, result_bytes=1_000_000, items=items) for _ in range(6)]
+    network.run(0.5)
+    for attempt in attempts[:-1]:
+        caller.cancel(attempt)
+    network.run(1)
+    assert {attempt.outcome for attempt in attempts[:-1]} == {Outcome.INTERRUPTED}
+    network.run(2.5)
+    assert attempts[-1].outcome is Outcome.RETURNED or attempts[-1].consumed

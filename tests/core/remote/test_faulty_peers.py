@@ -7,10 +7,11 @@ from collections.abc import Sequence
 import pytest
 
 from tercet.core.remote import callee as callee_module
-from tercet.core.remote.callee import BACKLOG_BYTES_MAX, Task
+from tercet.core.remote.callee import UNSENT_BYTES_MAX, Task
 from tercet.core.remote.circuit import TICK_SECONDS
 from tercet.core.remote.endpoint import Endpoint
 from tercet.core.remote.frames import (
+    CALL_BYTES,
     STREAM_WINDOW_BYTES,
     Credit,
     Describe,
@@ -120,8 +121,9 @@ def test_impossible_acknowledgment_resets_the_circuit(caller: Peer, acknowledged
 
 
 def test_arguments_of_waiting_calls_are_limited(caller: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callee_module, "_WAITING_BYTES_MAX", 1500)
-    caller.start_task()
+    monkeypatch.setattr(callee_module, "_UNCREDITED_BYTES_MAX", 1500 + 2 * CALL_BYTES)
+    task = caller.start_task()
+    task.circuit.begin(task)
     caller.send([Start(number, 1, 0, bytes(1000)) for number in (2, 3, 4)])
     assert caller.frames == [End(4, Outcome.BUSY, b"")]
 
@@ -129,14 +131,30 @@ def test_arguments_of_waiting_calls_are_limited(caller: Peer, monkeypatch: pytes
 def test_credit_for_unsent_items_does_not_fill_the_memory(caller: Peer) -> None:
     task = caller.start_task()
     for _ in range(100):
-        while task.credit > 0:
+        while task.credit > 0 and task.circuit.ask_for_room(task):
             task.circuit.put(task, LARGE)
         caller.send([Credit(task.number, STREAM_WINDOW_BYTES)])
-    assert BACKLOG_BYTES_MAX < task.circuit.backlog_bytes < BACKLOG_BYTES_MAX + 2 * STREAM_WINDOW_BYTES
-    caller.endpoint.shared.changed.clear()
-    while task.circuit.backlog_bytes:
+    endpoint = caller.endpoint
+    assert UNSENT_BYTES_MAX <= endpoint.shared.unsent_bytes < UNSENT_BYTES_MAX + 2 * len(LARGE)
+    endpoint.take_changed()
+    while endpoint.has_unsent_results:
         caller.send([], acknowledged=caller.received_packets)
-    assert (task.credit, caller.endpoint.shared.changed) == (STREAM_WINDOW_BYTES, [task])
+    assert set(endpoint.take_changed()) == {task}
+    assert task.circuit.ask_for_room(task)
+
+
+def test_no_frame_overtakes_for_a_caller_of_the_previous_release(caller: Peer) -> None:
+    """It would take the parts before that frame for the beginning of its value."""
+    large = caller.start_task()
+    caller.send([Start(2, 1, 0, b"")])
+    small = caller.endpoint.next_task()
+    assert small is not None
+    large.circuit.end(large, Outcome.RETURNED, LARGE)
+    small.circuit.end(small, Outcome.RETURNED, b"small")
+    while caller.endpoint.next_work() or caller.endpoint.has_unsent_results:
+        caller.endpoint.next_task()
+        caller.send([], acknowledged=caller.received_packets)
+    assert [frame.call for frame in caller.frames if isinstance(frame, End)] == [1, 2]
 
 
 def test_caller_that_answers_pings_but_acknowledges_nothing_is_reset(caller: Peer) -> None:

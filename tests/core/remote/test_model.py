@@ -1,8 +1,8 @@
 """A model of calls: three processes and three members, under any order of deliveries, ticks and faults.
 
 ``Process`` checks that a call starts at most once, that a definite outcome is true, and that values and items
-arrive intact, once and in order. The invariants here add cancellation, pings and windows. After each run, the
-faults end: then all calls must end, new ones must succeed, and no state may remain.
+arrive intact, once and in order. The invariants here add cancellation, pings, windows and budgets. After each
+run, the faults end: then all calls must end, new ones must succeed, and no state may remain.
 """
 
 from __future__ import annotations
@@ -24,9 +24,21 @@ from hypothesis.stateful import (
 )
 
 from tercet.core.auth.values import READ
+from tercet.core.remote import callee as callee_module
 from tercet.core.remote.caller import GIVE_UP_SECONDS, IDLE_SECONDS
-from tercet.core.remote.circuit import TICK_SECONDS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
-from tercet.core.remote.frames import ITEM_BYTES, STREAM_WINDOW_BYTES, VALUE_BYTES_MAX, Outcome, Ping, Pong
+from tercet.core.remote.circuit import SHARE_BYTES_MAX, TICK_SECONDS, WINDOW_BYTES_MAX
+from tercet.core.remote.frames import (
+    CALL_BYTES,
+    ITEM_BYTES,
+    STREAM_WINDOW_BYTES,
+    VALUE_BYTES_MAX,
+    Discard,
+    Outcome,
+    Part,
+    Ping,
+    Pong,
+    Start,
+)
 from tercet.core.remote.keys import service_prefix
 from tercet.core.remote.packets import SILENCE_SECONDS, TO_CALLEE, TO_CALLER, Link
 
@@ -52,9 +64,18 @@ STEPS = st.sampled_from([0, 1, 2, 3, 5, 8, 20])
 WINDOW_SLACK_BYTES: Final = 20 << 10
 
 #: The sizes of the arguments of the calls that follow a running one. The largest exceeds every new window.
-LATER_CALLS: Final = [(10,), (VALUE_BYTES_MAX,), (10, VALUE_BYTES_MAX, 10)]
+LATER_CALLS: Final = [(10,), (VALUE_BYTES_MAX,), (10, VALUE_BYTES_MAX, VALUE_BYTES_MAX, 10)]
 #: What can happen to a running call. See ``CallsMachine._interrupt``.
 INTERRUPTIONS: Final = ["cancel", "caller's link", "members' link", "callee's link", "revocation", "silence"]
+#: The budgets of a callee, which are so small here that a few calls reach them.
+UNSENT_BYTES_MAX: Final = 1 << 20
+CREDIT_BYTES: Final = 128 << 10
+FLOW_STATES: Final = {
+    "a frame overtook a value",
+    "a caller spent its credit",
+    "a call waited for room",
+    "the result of a cancelled call was dropped",
+}
 #: What the model exists for, apart from the outcomes. See ``CallsMachine._record_states``.
 STATES: Final = {
     "a call took a shortcut",
@@ -63,6 +84,7 @@ STATES: Final = {
     "a circuit closed while a call ran and a later one was small and undelivered",
     "a circuit closed while a call ran and a later one was partly sent",
     "a circuit closed during a stream",
+    *FLOW_STATES,
 }
 OUTCOMES: Final = {
     Outcome.RETURNED, Outcome.INTERRUPTED, Outcome.ABSENT, Outcome.NOT_SENT, Outcome.DENIED, Outcome.LOST,
@@ -72,7 +94,7 @@ fault = precondition(lambda machine: machine.allows_faults)
 
 
 class Tap:
-    """Reads the packets that one process writes and receives, and checks its windows."""
+    """Reads the packets that one process writes and receives, and checks its windows and its credit."""
 
     def __init__(self, process: Process) -> None:
         #: By circuit: when the process sent the latest ping whose answer it has received.
@@ -82,6 +104,10 @@ class Tap:
         self._splitters: dict[Link, Link] = defaultdict(lambda: Link([]))
         self._sizes: dict[int, list[int]] = defaultdict(list)  # of the written packets, by circuit
         self._acknowledged: Counter[int] = Counter()
+        self._credit: Counter[int] = Counter()  # the highest, by circuit
+        self._spent: Counter[int] = Counter()
+        #: By circuit: the bytes of the parts since the last value.
+        self.part_bytes: Counter[int] = Counter()
         process.on_write = self._on_write
         process.on_read = self._on_read
 
@@ -92,11 +118,29 @@ class Tap:
             frames = packet.batch().frames
             for ping in (frame for frame in frames if isinstance(frame, Ping)):
                 self._pinged_at[packet.circuit, ping.serial] = self._network.now
+            for frame in frames:
+                self._on_frame(packet.circuit, frame)
             sizes = self._sizes[packet.circuit]
             sizes.append(sum(len(getattr(frame, "value", b"")) for frame in frames))
             acknowledged_bytes = sum(sizes[: self._acknowledged[packet.circuit]])
-            window = min(WINDOW_BYTES_MIN + acknowledged_bytes, WINDOW_BYTES_MAX)
+            window = min(SHARE_BYTES_MAX + acknowledged_bytes, WINDOW_BYTES_MAX)
             assert sum(sizes) - acknowledged_bytes <= window + WINDOW_SLACK_BYTES, "a window was exceeded"
+
+    def _on_frame(self, circuit: int, frame: Any) -> None:
+        overtakes = getattr(frame, "overtakes", False)
+        if overtakes:
+            self._network.reached.add("a frame overtook a value")
+        part_bytes = 0 if overtakes else self.part_bytes[circuit]
+        if isinstance(frame, Start):
+            # A call whose first part had credit may be completed.
+            assert part_bytes or self._spent[circuit] < self._credit[circuit], "a call has no credit"
+            self._spent[circuit] += part_bytes + len(frame.value) + CALL_BYTES
+            if self._spent[circuit] >= self._credit[circuit]:
+                self._network.reached.add("a caller spent its credit")
+        if isinstance(frame, Part):
+            self.part_bytes[circuit] += len(frame.value)
+        elif not overtakes and isinstance(frame, Start | Discard):
+            self.part_bytes[circuit] = 0
 
     def _on_read(self, link: Link, data: bytes) -> None:
         for packet in packets_in(data, self._splitters[link]):
@@ -104,6 +148,7 @@ class Tap:
                 continue
             batch = packet.batch()
             self._acknowledged[packet.circuit] = batch.acknowledged
+            self._credit[packet.circuit] = max(self._credit[packet.circuit], batch.credit or 0)
             for pong in (frame for frame in batch.frames if isinstance(frame, Pong)):
                 self.answered_at[packet.circuit] = self._pinged_at[packet.circuit, pong.serial]
 
@@ -227,6 +272,15 @@ class CallsMachine(RuleBasedStateMachine):
         self._steps(steps)
         self.cancel(pick=1, steps=0)
         self._call(0, 1)
+
+    @rule(items=st.sampled_from([None, 4]), steps=STEPS)
+    def flood_and_cancel(self, items: int | None, steps: int) -> None:
+        """Exceed the budget for results, and cancel a call whose values may be queued."""
+        for result_bytes in (VALUE_BYTES_MAX, 300_000, 300_000):
+            self._call(0, 1, result_bytes=result_bytes, items=items)
+        self._call(0, 1, items=None if items else 1)
+        self._steps(steps)
+        self.cancel(pick=4, steps=0)
 
     # Deliveries and time.
 
@@ -435,6 +489,16 @@ class CallsMachine(RuleBasedStateMachine):
             assert unread_before_last * (attempt.result_bytes + ITEM_BYTES) < STREAM_WINDOW_BYTES
 
     @invariant()
+    def callees_stay_within_their_budgets(self) -> None:
+        for process in self.network.processes:
+            attempts = [attempt for attempt in self.network.attempts if attempt.callee is process]
+            # A method that has waited returns whether or not there is room.
+            late_bytes = sum(attempt.result_bytes for attempt in attempts if attempt.has_waited)
+            circuits = len({attempt.call.circuit for attempt in attempts})
+            limit = UNSENT_BYTES_MAX + circuits * (VALUE_BYTES_MAX + STREAM_WINDOW_BYTES) + late_bytes
+            assert process.endpoint.shared.unsent_bytes <= limit + VALUE_BYTES_MAX
+
+    @invariant()
     def only_faults_lose_calls(self) -> None:
         for attempt in self.undisturbed:
             if attempt not in self.cancelled_at:
@@ -467,6 +531,7 @@ class CallsMachine(RuleBasedStateMachine):
             assert network.wait(caller.call(callee)) is Outcome.RETURNED
 
     def _record_states(self) -> None:
+        self.reached.update(self.network.reached)
         for attempt in self.network.attempts:
             self.reached.add(attempt.outcome)
             if attempt.outcome is Outcome.LOST and attempt.task and attempt not in self.cancelled_at:
@@ -476,11 +541,14 @@ class CallsMachine(RuleBasedStateMachine):
         if running.items is not None:
             self.reached.add("a circuit closed during a stream")
             return  # its items prove its start, which is the easier case
+        has_parts = self.taps[running.caller].part_bytes[running.call.circuit.id] > 0
         for later in self._later_calls(running):
             # One closing gives all calls the same reason.
             if later.outcome in NOT_STARTED and later.call.value == running.call.value:
-                stage = "partly sent" if later.argument_bytes > WINDOW_BYTES_MIN else "small and undelivered"
-                stage = stage if later.call.number else "queued"
+                stage = "small and undelivered" if later.call.number else "queued"
+                if has_parts and later.argument_bytes > SHARE_BYTES_MAX:
+                    stage = "partly sent"
+                    has_parts = False
                 self.reached.add(f"a circuit closed while a call ran and a later one was {stage}")
 
     def _check_nothing_remains(self) -> None:
@@ -488,7 +556,9 @@ class CallsMachine(RuleBasedStateMachine):
         network.run(IDLE_SECONDS + 2)
         assert not any(attempt.is_running for attempt in network.attempts)
         for process in network.processes:
-            assert process.endpoint.shared.open_tasks == 0
+            shared = process.endpoint.shared
+            assert (shared.open_tasks, shared.unsent_bytes, shared.circuits) == (0, 0, 0)
+            assert not shared.excess_values
             assert len(process.sockets) == 1
             assert _entries(process.endpoint) == 1  # its link
             assert _entries(process.endpoint.shortcuts) == 0
@@ -507,7 +577,10 @@ def _entries(owner: object) -> int:
 
 
 @pytest.fixture(autouse=True)
-def early_shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callee_module, "UNSENT_BYTES_MAX", UNSENT_BYTES_MAX)
+    monkeypatch.setattr(callee_module, "UNSENT_BYTES_MAX_FOR_OTHERS", UNSENT_BYTES_MAX + VALUE_BYTES_MAX)
+    monkeypatch.setattr(callee_module, "CREDIT_BYTES_MAX", CREDIT_BYTES)
     monkeypatch.setattr("tercet.core.remote.endpoint.SHORTCUT_CALLS", 1)
     monkeypatch.setattr("tercet.core.remote.shortcuts.SHORTCUT_IDLE_SECONDS", 1.0)
 
@@ -535,7 +608,7 @@ def test_each_interruption_of_a_busy_circuit_keeps_the_promises() -> None:
         machine.interrupt_a_busy_circuit(None, later_calls, steps, interruption)
         machine.teardown()
         reached |= machine.reached
-    assert STATES - reached == {
+    assert STATES - FLOW_STATES - reached == {
         "a call took a shortcut",
         "a circuit closed during a stream",
     }

@@ -136,9 +136,9 @@ class _Session:
     def _changed_packet(self, packet: Packet, *, adds_frame: bool) -> bytes:
         body = packet.data[HEADER_BYTES:]
         if adds_frame and packet.kind in (TO_CALLEE, TO_CALLER):
-            acknowledged, wants_acknowledgment, frames = msgspec.msgpack.decode(body)
+            acknowledged, wants_acknowledgment, frames, *budgets = msgspec.msgpack.decode(body)
             frames.insert(self._rng.randint(0, len(frames)), random_frame(self._rng))
-            body = msgspec.msgpack.encode([acknowledged, wants_acknowledgment, frames])
+            body = msgspec.msgpack.encode([acknowledged, wants_acknowledgment, frames, *budgets])
         else:
             _, body = mutate_bytes(self._rng, body)
         return raw_packet(packet.kind, packet.circuit, body)

@@ -260,7 +260,7 @@ async def test_calls_beyond_the_limit_wait_for_a_place(site: Site, monkeypatch: 
         for _ in range(10):
             site.start(site.caller.at("w").call, Worker.work, 4)
         await until(lambda: worker.running == 10)
-        jobs = [site.start(site.caller.at("w").call, Worker.work, 4) for _ in range(12)]
+        jobs = [site.start(site.caller.at("w").call, Worker.work, 7) for _ in range(12)]
         outcomes = Counter([str(await job.wait()) for job in jobs])
     refusal = "Worker.work at 'w' was not run within 5 s: its process runs too many calls"
     assert outcomes == {"w": 10, refusal: 2}

@@ -59,6 +59,8 @@ class Attempt:
     outcome: Outcome | None = None  # once the caller was woken
     task: Task | None = None  # once the method has started
     task_outcome: Outcome | None = None
+    has_waited: bool = False  # it was running when ``Process.finish`` was called
+    is_cancelled: bool = False  # by its caller
     is_task_cancelled: bool = False
     produced: int = 0
     consumed: int = 0
@@ -172,6 +174,7 @@ class Process(Node):
         self.endpoint = Endpoint(user.encode(), TIMEOUT_SECONDS, lambda: self.user)
         self.opens_shortcuts = False
         self.needs_token = False
+        self._without_room: set[Task] = set()  # those that wait for their start
         self.ticked_at = network.now
         self.on_write: Callable[[Link, bytes], None] = lambda link, data: None
         self.on_read: Callable[[Link, bytes], None] = lambda link, data: None
@@ -216,16 +219,14 @@ class Process(Node):
     def flush(self) -> None:
         """Carry out all effects."""
         endpoint = self.endpoint
-        while True:
-            cancelled = endpoint.take_cancelled()
-            changes = endpoint.take_changed()
-            if not (cancelled or changes or endpoint.has_waiting_tasks() or endpoint.has_output()):
-                return
-            for cancelled_task in cancelled:
+        while endpoint.next_work():
+            for cancelled_task in endpoint.take_cancelled():
                 self.cancel_task(cancelled_task)
-            for changed in changes:
+            for changed in endpoint.take_changed():
                 if isinstance(changed, Call) and changed.route is not None:
                     self._on_call_changed(changed.route)
+                elif changed in self._without_room:
+                    self.start_task(changed)
                 elif isinstance(changed, Task) and changed.runner is not None:
                     self._run(changed.runner)
             while task := self.endpoint.next_task():
@@ -262,6 +263,7 @@ class Process(Node):
         return attempt
 
     def cancel(self, attempt: Attempt) -> None:
+        attempt.is_cancelled = True
         attempt.call.circuit.cancel(attempt.call, self.network.now)
 
     def read(self, attempt: Attempt, batches: float = inf) -> None:
@@ -283,6 +285,10 @@ class Process(Node):
         attempt.outcome = call.outcome
         if call.outcome in NOT_STARTED:
             assert attempt.task is None, f"a call that has started has ended as {call.outcome!r}"
+        elif call.outcome is Outcome.INTERRUPTED and attempt.is_cancelled:
+            assert attempt.task_outcome is not None, "a cancelled call has ended before its task"
+            if attempt.task_outcome is Outcome.RETURNED:
+                self.network.reached.add("the result of a cancelled call was dropped")
         elif call.outcome not in (None, Outcome.LOST):
             assert call.outcome is attempt.task_outcome, "a call has ended before its task, or differently"
         if call.outcome is Outcome.RETURNED and attempt.items is None:
@@ -295,11 +301,17 @@ class Process(Node):
 
     def finish(self, attempt: Attempt) -> None:
         """Let a method return once it has produced its items, or end if it was cancelled."""
+        attempt.has_waited |= attempt.is_running
         attempt.waits = attempt.is_shielded = False
         self._run(attempt)
 
     def start_task(self, task: Task) -> None:
-        """Check a call that has arrived, and begin its method."""
+        """Check a call that has arrived, and begin its method once there is room."""
+        if not (task.is_cancelled or task.circuit.ask_for_room(task)):
+            self._without_room.add(task)
+            self.network.reached.add("a call waited for room")
+            return
+        self._without_room.discard(task)
         if task.instance != INSTANCE or not task.circuit.may_start(task, self.network.now):
             task.circuit.end(task, Outcome.ABSENT)
             return
@@ -309,6 +321,7 @@ class Process(Node):
         assert (attempt.callee, task.signature) == (self, _signature(attempt.items))
         assert attempt.task is None, "a call has started twice"
         assert attempt.call.outcome not in NOT_STARTED, f"a call has started after {attempt.call.outcome!r}"
+        task.circuit.begin(task)
         attempt.task = task
         task.runner = attempt
         if attempt.items is not None:
@@ -316,8 +329,11 @@ class Process(Node):
         self._run(attempt)
 
     def cancel_task(self, task: Task) -> None:
-        task.runner.is_task_cancelled = True
-        self._run(task.runner)
+        if task in self._without_room:
+            self.start_task(task)
+        elif task.runner is not None:
+            task.runner.is_task_cancelled = True
+            self._run(task.runner)
 
     def _run(self, attempt: Attempt) -> None:
         """Run a method until it has to wait."""
@@ -325,12 +341,13 @@ class Process(Node):
         if task is None or not attempt.is_running:
             return
         if attempt.is_task_cancelled:
+            task.circuit.leave_line(task)
             if not attempt.is_shielded:
                 attempt.task_outcome = Outcome.INTERRUPTED
                 task.circuit.end(task, Outcome.INTERRUPTED)
             return
         items = attempt.items or 0
-        while attempt.produced < items and task.credit > 0:
+        while attempt.produced < items and task.credit > 0 and task.circuit.ask_for_room(task):
             task.circuit.put(task, value_of(attempt.produced, attempt.result_bytes))
             attempt.produced += 1
         if attempt.produced == items and not attempt.waits:
@@ -359,6 +376,7 @@ class Network:
     ) -> None:
         self.now = 0.0
         self.attempts: list[Attempt] = []  # by their labels
+        self.reached: set[str] = set()  # the rare situations so far
         names = [f"p{number}" for number in range(processes)]
         self.users = Users(SERVICE, *names)
         self.members = [Member(self, member_id) for member_id in range(1, members + 1)]
