@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, AnyStr, TypeVar, TypeVarTuple, overload
 
+import trio
+
+from ...common.turns import trio_turns
 from ...real.client_world import process_name
 from ...statemachine.declare import TableField
 from ..holding.attempt import Attempt
@@ -21,7 +26,7 @@ from ..recipes.semaphore import SemaphoreQueue
 from ..recipes.spread.runner import Runner
 from ..recipes.spread.supervisor import Supervisor
 from ..recipes.spread.view import Spread
-from ..recipes.task_binding import bind_task
+from ..recipes.task_binding import bind_task, pace_task
 from ..recipes.work.supervisor import WorkerSupervisor, worker_config
 from .base import ClientBase
 
@@ -168,7 +173,8 @@ class BlockMethods(ClientBase):
         if node is None:
             node = self._member_name or process_name(self._client.world)
         has_table = isinstance(keys, TableField)
-        runner = Runner(self._client.world, name, node, bind_task(name, task, args), has_table=has_table)
+        paced = self._paced(bind_task(name, task, args))
+        runner = Runner(self._client.world, name, node, paced, has_table=has_table)
         return Supervisor(self._client, runner, keys, ttl).hold()
 
     def work(
@@ -211,7 +217,12 @@ class BlockMethods(ClientBase):
             node, _, digits = process_name(self._client.world).partition(":")
             process_id = int(digits or 0)  # a simulated world has only a name
         config = worker_config(jobs, task, args, node, slots, labels, timeout, process_id)
+        config = replace(config, task=self._paced(config.task))
         return WorkerSupervisor(self._client, config, ttl=ttl, grace=grace).hold()
+
+    def _paced(self, bound: Callable[..., Any]) -> Callable[..., Any]:
+        get_turns = partial(trio_turns, self._client.world.clock)
+        return pace_task(bound, get_turns, trio.lowlevel.checkpoint_if_cancelled)
 
     @overload
     def serve(

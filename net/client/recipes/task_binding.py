@@ -1,11 +1,12 @@
 """Check the task of ``Client.spread`` or ``Client.work``, and bind its arguments, for Trio or asyncio."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 from ...common.task_events import CURRENT_TASK
+from ...common.turns import Party, Place, Turns
 from ...values import hints
 from ..holding.fencing import JOB_REMEDIES, Block
 
@@ -50,5 +51,21 @@ def bind_task(
                 kind = type(running).__name__
                 raise TaskNotAsync(f"{usage}, but {name} returned {kind}: use `async def`, without `yield`")
             return await running
+
+    return call
+
+
+def pace_task(
+    bound: Callable[..., Any], get_turns: Callable[[], Turns], check_cancelled: Callable[[], Awaitable[None]]
+) -> Callable[..., Any]:
+    """Let all calls of a result of ``bind_task`` share one party in the turns of their loop."""
+    party = Party()
+
+    async def begin(arguments: tuple[object, ...]) -> Any:
+        await check_cancelled()  # it may have lost its key or its job while it waited for this turn
+        return await bound(*arguments)
+
+    async def call(*arguments: object) -> Any:
+        return await get_turns().pace(begin(arguments), Place(party))
 
     return call
