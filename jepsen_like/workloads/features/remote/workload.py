@@ -20,12 +20,14 @@ from tercet.net.client.connect import connect
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN
+from tercet.sim.host_os.kernel import Kernel
 
 from ...clients.faulty_proxy import EndpointFault, FaultyProxy
 from ...progress import PROPERTY as PROGRESS
 from ...workload import FEATURES, Workload, feature_workload
 from ..base import FeatureClient, Indeterminate, run_feature
 from .attendance import Attendance, find_difference
+from .floods import flood, flood_from_asyncio
 from .ledger import BEAT_SECONDS, SILENCE_SECONDS
 from .nodes import Application, Load, Node, open_application
 
@@ -65,8 +67,9 @@ class CallBounds(msgspec.Struct, frozen=True, kw_only=True):
     summary=(
         "A call runs at most once, a definite error is true, no task outlives its caller, no former owner "
         "writes, and a stream has each item once and in order. Keys are served directly, under `spread` and "
-        "by processes. Calls are nested, large or cancelled, and their connections close or stall. A "
-        "presence table ends equal to the served keys, and `on_change` misses no change."
+        "by processes. Calls are nested, large, cancelled or part of a flood, and their connections close or "
+        "stall. Together with `client-bridges`, some callers run on asyncio. A presence table ends equal to "
+        "the served keys, and `on_change` misses no change."
     ),
 )
 async def run_remote_calls(feature: FeatureClient) -> None:
@@ -85,7 +88,9 @@ async def run_remote_calls(feature: FeatureClient) -> None:
             _start_embedded(application, range(first, first + feature.rng.randint(1, 2)))
         application.chosen = _CONNECTED[0]
         await group.until("an owner of each key", lambda: all(application.tenures.values()))
-        steps = (_take_over, _take_over, _close_during_calls, _close_during_calls, _cut_off, _leave_spread)
+        steps = [*(_take_over, _close_during_calls) * 2, _cut_off, _leave_spread, flood]
+        if Kernel.current is not None:  # the run has threads, as with the workload ``client-bridges``
+            steps.append(flood_from_asyncio)
         for number in count(1):
             name = feature.rng.choice(_CONNECTED)
             group.start(application.nodes[feature.rng.choice(_CONNECTED)].serve_guest)
