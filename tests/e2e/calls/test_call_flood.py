@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import secrets
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -14,13 +16,14 @@ from pathlib import Path
 import pytest
 
 import tercet
-from tercet.net.real.launch import spawn
+from tercet.net.real.launch import TERCET, spawn
 from tercet.net.server.relay import BUFFERED_BYTES_MAX
 
 from tests.support.e2e.call_flood import Loop
 from tests.support.e2e.echo import Echo
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
 from tests.support.paths import ROOT
+from tests.support.plugins.tiers import nightly
 
 PROGRAM = [
     sys.executable, "-c",
@@ -47,7 +50,8 @@ class Client:
 
 
 def relayed_processes(member: Member) -> int:
-    with urllib.request.urlopen(f"http://{member.endpoint}/metrics", timeout=TIMEOUT) as response:
+    url = f"{'http' if member.tls is None else 'https'}://{member.endpoint}/metrics"
+    with urllib.request.urlopen(url, timeout=TIMEOUT, context=member.tls) as response:
         [count] = re.findall(rb"^tercet_relay_processes (\d+)", response.read(), re.MULTILINE)
     return int(count)
 
@@ -58,24 +62,59 @@ def anonymous_bytes(member: Member) -> int:
     return int(kibibytes) << 10
 
 
-@pytest.mark.costly
-def test_flood_causes_no_election_loses_no_lease_and_stays_within_the_memory(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 3)
+def embedded_cluster(directory: Path, library: str, secret: str | None) -> Cluster:
+    tls = None
+    if secret is not None:
+        exported = directory / "exported"
+        command = [*TERCET, "certs", "--from-secret", "--client", "root", "--out", str(exported)]
+        subprocess.run(
+            command, env=environment() | {"TERCET_SECRET": secret}, check=True, capture_output=True
+        )
+        tls = ssl.create_default_context(cafile=exported / "ca.crt")
+        tls.load_cert_chain(exported / "root.crt", exported / "root.key")
+    cluster = Cluster(directory, 3, peer_scheme="http" if tls is None else "https", tls=tls)
     for member in cluster.members:
-        member.program = [*PROGRAM, "node"]
+        member.program = [*PROGRAM, library, secret or "-", "node"]
+    return cluster
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("library", "has_secret", "has_busy_neighbor"),
+    [
+        ("trio", True, False),
+        nightly("trio", False, False),
+        nightly("trio", True, True),
+        nightly("asyncio", True, True),
+    ],
+)
+def test_flood_causes_no_election_loses_no_lease_and_stays_within_the_memory(
+    tmp_path: Path, library: str, has_secret: bool, has_busy_neighbor: bool
+) -> None:
+    secret = secrets.token_hex(32) if has_secret else None
+    settings = (library, secret or "-")
+    cluster = embedded_cluster(tmp_path, library, secret)
     with cluster, ExitStack() as stack:
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         term = leader.status()["raftTerm"]
-        callee = Client(stack, tmp_path / "callee.log", "serve", leader.endpoint, "connected")
+        if has_busy_neighbor:
+            Client(stack, tmp_path / "spin.log", *settings, "spin")
+        callee = Client(stack, tmp_path / "callee.log", *settings, "serve", leader.endpoint, "connected")
         keys = (leader.name, "connected")
         floods = [
-            Client(stack, tmp_path / f"{number}.log", kind, member.endpoint, *keys)
+            Client(stack, tmp_path / f"{number}.log", *settings, kind, member.endpoint, *keys)
             for number, (kind, member) in enumerate(
-                [("small", leader), ("small", follower), ("large", follower), ("streams", follower)]
+                [
+                    ("slow", follower),
+                    ("small", leader),
+                    ("small", follower),
+                    ("large", follower),
+                    ("streams", follower),
+                ]
             )
         ]
-        bystander = stack.enter_context(tercet.connect_sync(follower.endpoint, timeout=20))
+        bystander = stack.enter_context(tercet.connect_sync(follower.endpoint, timeout=20, secret=secret))
         for key in keys:
             bystander.at(key).call(Echo.echo, b"")
         memory = dict.fromkeys(cluster.members, 0)
