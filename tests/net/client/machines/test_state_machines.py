@@ -119,7 +119,7 @@ def test_position_is_lost_with_its_state_unless_it_is_before_the_first_event() -
                     await db.call(Bell.ring)
                 with pytest.raises(tercet.EventsLost):
                     await anext(used)
-                assert await anext(unused) == (1, Rang())
+                assert await anext(unused) == (4, Rang())  # the numbers skip those of the deleted state
 
     with_cluster(test, options=options(Bell, Counter))
 
