@@ -111,7 +111,8 @@ class ServedKeys:
         directory.follow()
         if fence is None:  # the loss of a ``held`` rejects the write instead, which is a definite error
             handle.attach()
-        value = row_value(tenure, process_name(self._client.world), served.encode())
+        own_process = process_name(self._client.world)
+        value = row_value(tenure, own_process, served.encode())
         start = key_prefix(address.service, address.key)
         end = end_of(start)
         writes: list[Operation]
@@ -120,7 +121,7 @@ class ServedKeys:
             route = directory.find(address.key)
             # The directory may be stale, so only the read of a failed attempt causes a ``Conflict``.
             seen = directory.revision if route is None or may_displace(read_value(route.value)[0]) else 0
-            if route is not None and served.conflict_with_row(route.value):
+            if route is not None and served.conflict_with_row(route.value, own_process):
                 seen = 0
             while True:
                 is_unchanged = Compare.create_revision(start, "<", seen + 1, end)
@@ -143,7 +144,7 @@ class ServedKeys:
                     other_tenure, process = read_value(other.value)
                     if other.lease and other.key != row and not may_displace(other_tenure):
                         raise Conflict(_describe_conflict(address, other_tenure, process))
-                    if other.lease and (problem := served.conflict_with_row(other.value)):
+                    if other.lease and (problem := served.conflict_with_row(other.value, own_process)):
                         raise Conflict(f"the key {address.key!r} is served by {process}, but {problem}")
                 seen = result.header.revision
         handle.revision = own.create_revision

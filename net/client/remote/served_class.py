@@ -6,6 +6,7 @@ another module. Its subclasses therefore share its rows, and so would an unrelat
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import lru_cache
@@ -13,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from tercet.core.remote.keys import read_class
+from tercet.core.remote.keys import read_class, read_value
 
 
 class ServedClass(msgspec.Struct, frozen=True, array_like=True):
@@ -43,12 +44,21 @@ class ServedClass(msgspec.Struct, frozen=True, array_like=True):
         served = _class_of_row(value)
         return served is None or served.is_a(self)
 
-    def conflict_with_row(self, value: bytes) -> str:
-        """Return why an instance may not take the key of a row; "" if one class is the other or its base."""
+    def conflict_with_row(self, value: bytes, process: str) -> str:
+        """Return why an instance of ``process`` may not take the key of a row; "" if it may."""
         served = _class_of_row(value)
-        if served is None or served.is_a(self) or self.is_a(served):
+        if served is None:
+            return ""
+        # A restarted container may have the name of its predecessor, so the name alone proves nothing.
+        has_both = served.module != self.module and read_value(value)[1] == process and served._is_imported()
+        if not has_both and (served.is_a(self) or self.is_a(served)):
             return ""
         return f"its class is {served}, which shares its keys with {self}: use another key"
+
+    def _is_imported(self) -> bool:
+        """Return whether its module defines the declaring class here, and does not only import it."""
+        declaring = getattr(sys.modules.get(self.module), self.lineage[0], None)
+        return getattr(declaring, "__module__", None) == self.module
 
 
 def _class_of_row(value: bytes) -> ServedClass | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakSet
 
@@ -94,10 +96,34 @@ async def test_class_may_move_but_one_client_serves_only_one_of_its_name(site: S
         assert await site.caller.at("another").call(old.close) == "new"
 
 
+@on_site("trio")
+async def test_clients_of_one_process_keep_two_imported_classes_apart(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chat = session("chat", "send")
+    monkeypatch.setitem(sys.modules, "chat", SimpleNamespace(Session=chat))
+    await site.serve(site.callee, chat(), "k")
+    assert isinstance(
+        (await site.serve(site.caller, session("shell", "send")(), "k")).outcome, tercet.Conflict
+    )
+    assert await site.caller.at("k").call(chat.send) == "chat"
+
+
+def test_moved_class_takes_the_key_from_a_process_of_any_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = session("old", "send")
+    moved = session("new", "send")
+    value = row_value(Tenure.KEY, "pod:1", served_class(old).encode())
+    monkeypatch.setitem(sys.modules, "old", SimpleNamespace(Session=old))
+    assert not served_class(old).conflict_with_row(value, "pod:1")
+    assert not served_class(moved).conflict_with_row(value, "pod:2")
+    monkeypatch.setitem(sys.modules, "old", SimpleNamespace(Session=moved))
+    assert not served_class(moved).conflict_with_row(value, "pod:1")
+
+
 def test_row_and_call_of_version_0_3_fit_any_class() -> None:
     printer = served_class(Printer)
     value = row_value(Tenure.KEY, "host:7")
-    assert printer.includes_row(value) and not printer.conflict_with_row(value)
+    assert printer.includes_row(value) and not printer.conflict_with_row(value, "host:7")
     declaration = msgspec.msgpack.encode(msgspec.msgpack.decode(Scanner.model.declaration)[:4])
     assert Printer.model.signature.compare(read_declaration(declaration), printer) is None
 
