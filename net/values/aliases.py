@@ -16,9 +16,7 @@ def without_aliases(annotation: Any) -> Any:
     return _expand(annotation, {}, ())
 
 
-def _expand(
-    annotation: Any, given: Mapping[Any, Any], enclosing: tuple[Any, ...], *, is_in_union: bool = False
-) -> Any:
+def _expand(annotation: Any, given: Mapping[Any, Any], enclosing: tuple[Any, ...]) -> Any:
     """``given`` has the type arguments of the innermost of the ``enclosing`` aliases."""
     if isinstance(annotation, TypeVar):
         return given.get(annotation, annotation)
@@ -26,29 +24,19 @@ def _expand(
     if origin is Literal:
         return annotation
     written = get_args(annotation)
-    is_union = _is_union(annotation)
-    arguments = tuple(_expand(argument, given, enclosing, is_in_union=is_union) for argument in written)
+    arguments = tuple(_expand(argument, given, enclosing) for argument in written)
 
     alias = origin or annotation
     if _is_alias(alias) and alias not in enclosing:
         target = NoneType if alias.__value__ is None else alias.__value__
-        target = _expand(
-            target, dict(zip(alias.__type_params__, arguments, strict=False)), (*enclosing, alias)
-        )
-        # msgspec reads a ``type`` statement itself, and describes ``Id | None`` with a nested union. Schemas
-        # and digests store that form. It does not know the aliases of ``typing_extensions``.
-        if not (is_in_union and _is_union(target) and type(alias).__module__ == "typing"):
-            return target
+        type_arguments = dict(zip(alias.__type_params__, arguments, strict=False))
+        return _expand(target, type_arguments, (*enclosing, alias))
     if all(map(is_, arguments, written)):
         return annotation
     if origin is Annotated:
         return Annotated[(arguments[0], *written[1:])]
     generic: Any = Union if origin is UnionType else origin
     return generic[arguments[0] if len(arguments) == 1 else arguments]
-
-
-def _is_union(annotation: Any) -> bool:
-    return get_origin(annotation) in (Union, UnionType)
 
 
 def _is_alias(annotation: Any) -> bool:

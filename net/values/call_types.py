@@ -1,6 +1,6 @@
 """The *description* of the types in a call or a subscription, by which a member checks its caller.
 
-It has every name and type that ``names`` compares, and the defaults of the parameters and their attributes.
+It has every name and type that ``names`` compares, and the defaults of parameters and attributes.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class CallTypes:
         names_digest: The digest of the ``description``, which idempotency keys and timers store.
         digest: For ``CallRequest.types_digest``. It also covers the defaults that an argument may omit.
         has_records: Whether a parameter contains a record.
+        has_floats: Whether a parameter contains a ``float``.
         present_names: The name of each renamed parameter, by its former name.
     """
 
@@ -67,7 +68,9 @@ class CallTypes:
         self.encoded = msgspec.msgpack.encode(_with_marks(self.description))
         self.names_digest = self.description.digest()
         self.digest = _with_attribute_defaults(self.names_digest, parameters)
-        self.has_records = any(part.is_record for shape in parameters.values() for part in shape.nested())
+        parts = [part for shape in self.description.values.values() for part in shape.nested()]
+        self.has_records = any(part.is_record for part in parts)
+        self.has_floats = any(part.kind == "float" for part in parts)
         self.present_names = present_names(parameters)
 
 
@@ -89,6 +92,11 @@ def shape_with_defaults(annotation: Any) -> Shape:
     """
     create = _cached_shape if _is_hashable(annotation) else shape_of
     return create(annotation, defaults=True, skips_failing_defaults=True)
+
+
+def fixed_defaults_shape(annotation: Any) -> Shape:
+    """Like ``shape_with_defaults``, but without those from user code, which does not run."""
+    return shape_of(annotation, defaults=True, skips_failing_defaults=True, calls_factories=False)
 
 
 def _is_hashable(annotation: Any) -> bool:

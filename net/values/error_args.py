@@ -108,7 +108,7 @@ def _read(value: Any, sent: ArgType, error_class: type) -> Any:
     if sent.kind == "dict":
         return dict(zip(value, _read_parts(list(value.values()), sent, error_class), strict=True))
     if sent.kind == "declared" and (declared := declared_types(error_class).get(sent.name)):
-        _check(sent, declared.shape)
+        _check(sent, declared.shape_with_defaults)
         return declared.decode(to_json(without_unknown_attributes(value, declared.shape)))
     if sent.kind == "enum" and (enum := find_class(subclasses_of(Enum), sent.name, [sent.module])):
         _check(sent, reduced(shape_of(enum)))

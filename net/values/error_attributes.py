@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from .call_types import reduced
+from .call_types import fixed_defaults_shape, reduced
 from .codec import check_times, to_json
 from .hints import attribute_type, method_types, own_annotations
 from .models import create_decoder
@@ -35,9 +35,12 @@ class _Declared(NamedTuple):
     shape: Shape
     decode: Callable[[bytes], Any]
     is_fully_typed: bool
+    shape_with_defaults: Shape  # for the receiver, which fills them in
 
 
-_UNDECLARED: Final = _Declared(UNTYPED, msgspec.json.decode, is_fully_typed=False)
+_UNDECLARED: Final = _Declared(
+    UNTYPED, msgspec.json.decode, is_fully_typed=False, shape_with_defaults=UNTYPED
+)
 
 
 def attributes_of(error: BaseException) -> dict[str, Any]:
@@ -117,7 +120,7 @@ def read_attributes(
                 ) from None
             attributes[name] = value  # it does not fit the sender's annotation either
         else:
-            _check(name, sent, own.shape)
+            _check(name, sent, own.shape_with_defaults)
     return attributes
 
 
@@ -146,6 +149,9 @@ def declared_types(error_class: type) -> dict[str, _Declared]:
         with suppress(TypeError, NameError):
             decode = create_decoder(msgspec.json.Decoder, annotation)
             declared[name] = _Declared(
-                reduced(shape_of(annotation)), decode, not has_untyped_part(annotation)
+                reduced(shape_of(annotation)),
+                decode,
+                not has_untyped_part(annotation),
+                reduced(fixed_defaults_shape(annotation)),
             )
     return declared

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -20,7 +21,7 @@ T = TypeVar("T")
 
 _EXACT_MAX: Final = 2**53
 #: Turns each digit into "0", and each character that can precede an integer in JSON into ":".
-_TO_PATTERN: Final = bytes.maketrans(b"123456789[,- ", b"000000000::::")
+_TO_PATTERN: Final = bytes.maketrans(b"123456789[,- \t\n\r", b"000000000:::::::")
 _LARGE_PATTERN: Final = b":" + b"0" * len(str(_EXACT_MAX))
 
 
@@ -34,12 +35,22 @@ def is_rounded_by_float(value: object) -> bool:
         return True
 
 
+def is_digits_of_float(number: int) -> bool:
+    """Return whether JavaScript or Go would write a float so: as its shortest digits, followed by zeros."""
+    return Decimal(repr(float(Decimal(number)))) == number
+
+
+def may_have_large_integer(text: bytes | str) -> bool:
+    """Return False if the JSON ``text`` certainly has no integer that a float would round."""
+    data = text.encode() if isinstance(text, str) else text
+    return _LARGE_PATTERN in (b":" + data).translate(_TO_PATTERN)
+
+
 def with_large_integers_of_json(value: T, text: bytes | str) -> T:
     """Like ``with_large_integers``, for a ``value`` that was decoded from the JSON ``text``."""
-    data = text.encode() if isinstance(text, str) else text
-    if _LARGE_PATTERN not in (b":" + data).translate(_TO_PATTERN):
+    if not may_have_large_integer(text):
         return value
-    corrected: T = with_large_integers(value, msgspec.json.decode(data))
+    corrected: T = with_large_integers(value, msgspec.json.decode(text))
     return corrected
 
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial, update_wrapper
+from functools import cached_property, partial, update_wrapper
 from inspect import Parameter
 from operator import attrgetter
 from types import FunctionType
-from typing import Any
+from typing import Any, Self
 
 from msgspec.structs import replace
 
-from .call_types import CallTypes, shape_with_defaults
+from .call_types import CallTypes, fixed_defaults_shape, shape_with_defaults
 from .hints import method_types, signature
-from .shape import Shape, encode_default, shape_of
+from .shape import Shape, encode_default
 from .type_rules import check_resolved
 
 
@@ -38,6 +38,10 @@ class DeclaredMethod:
     ) -> None:
         """``supplied_count`` is the number of parameters after ``self`` that Tercet passes itself."""
         update_wrapper(self, function)  # type: ignore[arg-type]  # each subclass is callable
+        # ``functools.wraps`` may have given the function the cached properties of another declared method.
+        for name, attribute in vars(type(self)).items():
+            if isinstance(attribute, cached_property):
+                vars(self).pop(name, None)
         self.function = function
         self.name = function.__name__
         self.parameters = _checked_parameters(function)[supplied_count:]
@@ -45,6 +49,12 @@ class DeclaredMethod:
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self.name = name
+
+    def __copy__(self) -> Self:
+        """``copy`` would otherwise use ``__reduce__``, with which each subclass is pickled by its name."""
+        duplicate = object.__new__(type(self))
+        vars(duplicate).update(vars(self))
+        return duplicate
 
     # ``create_autospec`` mocks only an instance of ``FunctionType`` as a method, which omits ``self``.
     __class__ = property(lambda self: FunctionType)
@@ -122,4 +132,4 @@ class MethodTypes:
                 with suppress(TypeError, ValueError, OverflowError, RecursionError):
                     default = encode_default(parameter.name, parameter.default)
                     shapes[parameter.name] = replace(shapes[parameter.name], default=default)
-        return CallTypes(shapes, shape_of(result))
+        return CallTypes(shapes, fixed_defaults_shape(result))

@@ -176,7 +176,7 @@ def _attribute_problem(sent: Shape, read: Shape) -> str:
         if not read.parts[key].is_optional:
             return f"lacks {read.part_name(key)}, which the receiver requires: give that attribute a default"
     for key, part in sent.parts.items():
-        if part.omitted and read.parts.get(key, part).omitted not in (None, part.omitted):
+        if part.omitted and key in read.parts and _fills_in_other_value(read.parts[key], part.omitted):
             if part.omitted == OMITTED_UNSET:
                 return (
                     f"omits {sent.part_name(key)} if it is UNSET, so the receiver must have that default too"
@@ -186,6 +186,15 @@ def _attribute_problem(sent: Shape, read: Shape) -> str:
                 "remove omit_defaults one release before you change a default"
             )
     return ""
+
+
+def _fills_in_other_value(attribute: Shape, omitted: bytes) -> bool:
+    """Return whether the receiver's ``attribute`` differs from the value that the sender has ``omitted``."""
+    if attribute.omitted is not None:
+        return attribute.omitted != omitted
+    if omitted == OMITTED_UNSET:
+        return False  # only a value that is UNSET has a problem: see ``sender_values``
+    return attribute.has_factory or attribute.default not in (None, omitted)
 
 
 def _member_problem(sent: Shape, read: Shape) -> str:

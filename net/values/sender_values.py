@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from .codec import encode
-from .large_integers import is_rounded_by_float, with_large_integers
+from .large_integers import is_digits_of_float, is_rounded_by_float, with_large_integers
 from .names import ANY, places
 from .shape import OMITTED_UNSET, Shape, as_plain
 from .type_rules import has_floats
@@ -51,10 +51,19 @@ def as_sender_means(
             added_bytes += _add_defaults(part, sent, read, read_default)
             if added_bytes > ADDED_BYTES_MAX:
                 raise ValueError(f"the arguments omit more than {ADDED_BYTES_MAX:,} bytes of other defaults")
-            if isinstance(part, dict) and UNSET_KEY in part and not read.is_model:
+            if sent.is_model and not read.is_model and isinstance(part, dict) and UNSET_KEY in part:
                 del part[UNSET_KEY]
                 has_removed_mark = True
     return bool(added_bytes) or has_removed_mark
+
+
+def rounded_integer(arguments: dict[str, Any], parameters: Mapping[str, Shape]) -> int | None:
+    """Return an integer in the plain JSON of a call by name that a parameter's ``float`` would change."""
+    typed = Typed(Shape("record", dict(parameters)))
+    for part, _, read in typed_parts(arguments, typed, typed):
+        if read.kind == "float" and is_rounded_by_float(part) and not is_digits_of_float(part):
+            return int(part)
+    return None
 
 
 def add_defaults_of_sender(data: Any, sender: Shape, receiver: Shape) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 UNSET_KEY: Final = "tercet:unset"
 _KEY_AS_BYTES: Final = UNSET_KEY.encode()
 #: This cannot match inside a string, where a quote is escaped.
-_MARK: Final = '"' + UNSET_KEY + r'":\{[^{}]*\}'
+_MARK: Final = '"' + UNSET_KEY + r'":\{"[^"]+":true(?:,"[^"]+":true)*\}'
 _MARK_IN_JSON: Final = re.compile(f",{_MARK}|{_MARK},?")
 
 
@@ -32,9 +32,17 @@ def utf8_without_marks(data: bytes) -> bytes:
     return json_without_marks(data.decode()).encode() if _KEY_AS_BYTES in data else data
 
 
+def is_mark(key: Any, value: Any) -> bool:
+    """Return whether an item of a dict is a mark. A user's dict may have that key with any other value."""
+    if key != UNSET_KEY or type(value) is not dict or not value:
+        return False
+    return all(flag is True for flag in value.values())
+
+
 def unset_names(record: dict[Any, Any]) -> list[str]:
     """Return the unset fields of a record in plain data."""
-    return list(record.get(UNSET_KEY, ()))
+    mark = record.get(UNSET_KEY, {})
+    return list(mark) if is_mark(UNSET_KEY, mark) else []
 
 
 def mark_unset(record: dict[Any, Any], names: Iterable[str]) -> None:
@@ -48,23 +56,5 @@ def without_marks(data: Any) -> Any:
     if type(data) is list:
         return [without_marks(element) for element in data]
     if type(data) is dict:
-        return {key: without_marks(part) for key, part in data.items() if key != UNSET_KEY}
+        return {key: without_marks(part) for key, part in data.items() if not is_mark(key, part)}
     return data
-
-
-def carry_over_marks(old: Any, new: Any) -> None:
-    """Mark the fields in ``new`` that were unset in ``old``, from which a conversion has made it.
-
-    A field with a new name counts as renamed if it has the value of an unset field that has disappeared.
-    """
-    if type(old) is list and type(new) is list and len(old) == len(new):
-        for old_element, new_element in zip(old, new, strict=True):
-            carry_over_marks(old_element, new_element)
-    if type(old) is not dict or type(new) is not dict:
-        return
-    for key in old.keys() & new.keys():
-        carry_over_marks(old[key], new[key])
-    unset = unset_names(old)
-    removed_values = [old.get(name) for name in unset if name not in new]
-    renamed = [name for name, value in new.items() if name not in old and value in removed_values]
-    mark_unset(new, [name for name in unset if name in new] + renamed)

@@ -91,6 +91,9 @@ class RemoteMethod(DeclaredMethod, Generic[P, R, Plain]):
         running: R = self.function(instance, *args, **kwargs)
         return running
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._called_class, self.name)
+
     def __repr__(self) -> str:
         return f"{self.owner.__name__}.{self.name}" if self.owner else self.name
 
@@ -199,7 +202,8 @@ def remote(function: Any = None, /, *, formerly: Mapping[str, str] | None = None
     Classes with one name:
         The class may move to another module. Two classes from different modules count as different if each
         has a remote method that the other lacks, and then neither gets the keys or the calls of the other.
-        One client cannot serve both at once. Otherwise they count as two releases of one class.
+        One client cannot serve both at once, and in one process, neither takes the other's key. Otherwise
+        they count as two releases of one class.
 
     Example::
 

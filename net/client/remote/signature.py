@@ -31,9 +31,7 @@ from ...values.sender_values import as_sender_means, keeping_large_integers
 from ...values.shape import as_plain
 from ...values.signatures import Mismatch, OtherCaller, compare, remove_unknown_defaults, with_receiving_names
 from ...values.type_rules import has_class_defaults, has_times, has_untyped_part
-from ...values.unknown_attributes import (
-    without_unknown_attributes,
-)
+from ...values.unknown_attributes import without_unknown_attributes
 from ..holding.handle import LockHandle
 from .served_class import ServedClass
 

@@ -18,6 +18,8 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from ...values.arguments import by_name
 from ...values.codec import Codec, to_json
 from ...values.filled_attributes import NOTHING_LACKED, Filled
+from ...values.large_integers import may_have_large_integer
+from ...values.sender_values import rounded_integer
 from ...values.signatures import (
     RENAME_ADVICE,
     LostValue,
@@ -25,9 +27,7 @@ from ...values.signatures import (
     remove_unknown_defaults,
     with_receiving_names,
 )
-from ...values.unknown_attributes import (
-    default_as_json,
-)
+from ...values.unknown_attributes import default_as_json
 from ..classes.definition import Definition, Function
 from ..errors import Failure
 from ..rows.layout import Rows, Write, is_scheduler_table
@@ -42,12 +42,19 @@ def for_active_class(name: str, function: Function, caller: OtherCaller, argumen
     Each argument reaches the parameter of its name. An unknown one that has the caller's default is removed,
     and so is such an attribute. May raise ``InvalidCall``.
     """
-    own = function.types.description
+    types = function.types
+    own = types.description
+    may_be_rounded = caller is BY_NAME and types.has_floats and may_have_large_integer(arguments)
+    if caller is BY_NAME and not (may_be_rounded or types.has_records or types.present_names):
+        return arguments
     try:
         sent = msgspec.json.decode(arguments or "[]")
         values = _with_active_names(function, caller, sent)
         if values is None:
             return arguments  # decoding explains why they are invalid
+        if may_be_rounded and (number := rounded_integer(values, own.values)):
+            text = f"{name} was not run: an argument has the int {number!s:.100}, which its float would round"
+            return Failure(Status.INVALID_ARGUMENT, text)
         is_as_sent = values == sent or (
             isinstance(sent, list) and list(values) == function.parameters[: len(values)]
         )

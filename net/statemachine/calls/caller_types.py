@@ -35,7 +35,7 @@ def compare_caller(function: Function, calls: Calls) -> OtherCaller | Failure | 
     """Return how each of ``calls`` must be checked, or the failure of them all; None: not at all."""
     types = function.types
     if not calls.version:
-        return BY_NAME if types.has_records or types.present_names else None
+        return BY_NAME if types.has_records or types.has_floats or types.present_names else None
     if calls.types_digest in (0, types.digest):
         return None
     return _description_failure(function, calls) or _compare(

@@ -91,6 +91,7 @@ def _check_member(defining_class: type, name: str, value: Any, members: Mapping[
         members: All attributes of the state machine class, including the inherited ones.
     """
     where = f"{defining_class.__name__}.{name}"
+    _reject_wrapped_method(value, where)
     for function in _functions_of(value):
         _reject_cache(function, where)
         _reject_mutable_defaults(function, where)
@@ -101,6 +102,16 @@ def _check_member(defining_class: type, name: str, value: Any, members: Mapping[
     # A name that ends up as a field is replicated, even if a base class has a plain value for it.
     if not _is_used_by_python(name) and not isinstance(members[name], Field):
         _reject_mutable_class_variable(value, where)
+
+
+def _reject_wrapped_method(value: Any, where: str) -> None:
+    """Raise ``TypeError`` if a decorator has turned a command or a query back into a plain method."""
+    if type(value) is not FunctionType:
+        return
+    wrapped = unwrap(value, stop=lambda inner: isinstance(inner, Method))
+    if isinstance(wrapped, Method):
+        decorator = "query" if wrapped.is_query else "command"
+        raise TypeError(f"{where} has a decorator above @tercet.{decorator}: put it below")
 
 
 def _is_used_by_python(name: str) -> bool:

@@ -18,7 +18,9 @@ from ...values.call_types import present_names
 from ...values.codec import Codec, StoredModels, check_times, encode, preserve_offsets, to_json
 from ...values.sender_values import keeping_large_integers
 from ...values.shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
-from ...values.unset_fields import UNSET_KEY, carry_over_marks, mark_unset, unset_names, without_marks
+from ...values.unknown_attributes import Typed
+from ...values.unset_fields import UNSET_KEY, mark_unset, unset_names
+from .converted_marks import UnmarkedCopy, is_default
 from .schema import Migration, Stored
 
 _STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte
@@ -108,32 +110,33 @@ class Converter:
         shape, enclosing = resolve_shape(shape, data, enclosing)
         function_name = shape.conversions.get(version)
         if function_name:
-            data = self._run_conversion(function_name, shape, data, version)
+            data = self._run_conversion(function_name, Typed(shape, enclosing), data, version)
         if shape.is_record:
             enclosing = (*enclosing, shape)
         for key, part in children_to_visit(shape, data):
             data[key] = self._convert(part, data[key], version, enclosing)
         return data
 
-    def _run_conversion(self, function_name: str, shape: Shape, data: Any, version: int) -> Any:
+    def _run_conversion(self, function_name: str, typed: Typed, data: Any, version: int) -> Any:
         """Call a user's conversion on one value, and return the new value as plain data.
 
         Raises ``TypeError`` if the conversion fails or would lose data.
         """
         what = f"the conversion {function_name} to version {version}"
         old_attributes = data if isinstance(data, dict) else {}
+        argument = UnmarkedCopy(data, version)
         try:
-            # The function gets a copy, which it may change.
-            converted = self._as_if_stored(self._functions[function_name](without_marks(data)))
+            returned = self._functions[function_name](argument.data)
+            converted = self._as_if_stored(returned)
         except Exception as problem:
             raise TypeError(f"{what} {self._describe_exception(problem)}") from problem
         if converted is None:
             raise TypeError(f"{what} returned None")
-        loss = _describe_data_loss(shape, old_attributes, converted, version)
+        loss = _describe_data_loss(typed.shape, old_attributes, converted, version)
         if loss:
             raise TypeError(f"{what} {loss}")
-        _add_missing_tag(shape, converted)
-        carry_over_marks(data, converted)
+        argument.restore_marks(returned, converted, typed)
+        _add_missing_tag(typed.shape, converted)
         return converted
 
     def _as_if_stored(self, value: Any) -> Any:
@@ -184,7 +187,7 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
         return ""
     is_last_conversion = version == max(shape.conversions)
     for name in omitted_names:
-        had_own_value = name in old and not _is_default(old[name], attribute=shape.parts[name])
+        had_own_value = name in old and not is_default(old[name], attribute=shape.parts[name])
         if had_own_value:
             advice = "" if is_last_conversion else ". Return it even if a later conversion replaces it"
             return f"does not return the attribute {name}, whose value would be lost{advice}"
@@ -195,11 +198,6 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
     if is_last_conversion and invented_names:
         return f"returns the unknown attribute {invented_names[0]}, but not {omitted_names[0]}"
     return ""
-
-
-def _is_default(value: Any, attribute: Shape) -> bool:
-    """Return whether an attribute has a default, and the plain ``value`` equals it."""
-    return encode(without_marks(value)) == attribute.default
 
 
 def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:

@@ -467,7 +467,7 @@ class Merger:
         ``Mismatch`` if an alternative is unreadable, or has such an attribute although ``can_hide`` is false.
         """
         merged = declared
-        for alternative in stored_union.parts.values():
+        for alternative in stored_union.alternatives():
             merged = self._merge_alternative(path, alternative, merged, can_hide=can_hide)
         return merged
 
@@ -557,7 +557,11 @@ def _alternatives_to_try(stored: Shape, union: Shape) -> list[str]:
     One of the same kind fits best, and gives the most helpful error. One of another kind may have a
     conversion, or be a float that reads an int. Neither applies to a stored None.
     """
-    same_kind = [name for name, alternative in union.parts.items() if alternative.kind == stored.kind]
+    same_kind = [
+        name
+        for name, part in union.parts.items()
+        if stored.kind in (each.kind for each in part.alternatives())
+    ]
     if stored.kind == "none":
         return same_kind
     other_kinds = [name for name in union.parts if name not in same_kind]

@@ -10,9 +10,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any
 
+from ...values.call_types import fixed_defaults_shape
 from ...values.codec import Codec, encode
 from ...values.sender_values import add_defaults_of_sender, has_other_dataclass_defaults
-from ...values.shape import Shape, as_plain, shape_of
+from ...values.shape import Shape, as_plain
 from .schema import Stored
 
 
@@ -39,4 +40,4 @@ def with_stored_defaults(codec: Codec, stored: Stored) -> Codec:
 @lru_cache(1024)
 def _declared_shape(codec: Codec) -> Shape:
     """Return the shape with the fixed defaults. A member runs no factory when it binds a class."""
-    return shape_of(codec.annotation, defaults=True, skips_failing_defaults=True, calls_factories=False)
+    return fixed_defaults_shape(codec.annotation)

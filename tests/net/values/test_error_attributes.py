@@ -18,6 +18,8 @@ import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import errors
 from tercet.net.statemachine.errors import encode_rejection, typed_error_of
+from tercet.net.values.error_args import describe_args, read_args
+from tercet.net.values.error_attributes import declared_types, read_attributes
 
 from tests.support.net.statemachine.edits import enum
 from tests.support.net.statemachine.harness import Harness
@@ -180,3 +182,18 @@ def test_caller_that_lacks_the_type_of_an_arg_gets_the_class_and_the_message() -
 def test_arg_that_the_caller_would_misread_gives_a_plain_rejection(kind: Any) -> None:
     renamed = encode_rejection(kind(Cause.EXPIRED)).replace("EXPIRED", "STOLEN")
     assert type(receive(renamed, kind)) is tercet.Rejected
+
+
+def test_default_that_an_error_omits_does_not_become_another_value() -> None:
+    def full(default: int, *, omit_defaults: bool) -> Any:
+        limit = msgspec.defstruct("Limit", [("count", int, default)], omit_defaults=omit_defaults)
+        return type("Full", (tercet.Rejected,), {"__annotations__": {"limit": limit}})
+
+    sender = full(1, omit_defaults=True)
+    limit = declared_types(sender)["limit"]
+    types = describe_args(sender(limit.decode(b"{}")))
+    receiver = full(2, omit_defaults=False)
+    with pytest.raises(ValueError, match="the receiver has another default"):
+        read_attributes(receiver, {"limit": {}}, {"limit": limit.shape}, is_base=False)
+    with pytest.raises(ValueError, match="the receiver has another default"):
+        read_args(receiver, [{}], types)

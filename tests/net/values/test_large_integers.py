@@ -9,6 +9,7 @@ import msgspec
 import pydantic
 import pytest
 
+import tercet
 from tercet.net.values.codec import encode, to_json
 from tercet.net.values.models import create_decoder
 from tercet.net.values.sender_values import keeping_large_integers
@@ -95,3 +96,26 @@ def test_rewrite_keeps_a_large_integer() -> None:
 def test_table_with_a_large_integer_cannot_become_a_dict_of_floats() -> None:
     harness = with_large_item()
     assert str(LARGE) in harness.deploy(release({"data": dict[int, float]}, data={}))
+
+
+class Meter(tercet.StateMachine):
+    @tercet.command
+    def show(self, readings: list[float], serial: int = 0) -> str:
+        return repr((readings, serial))
+
+
+def test_call_by_name_refuses_an_integer_that_its_float_would_round() -> None:
+    harness = Harness(Meter)
+    assert f"has the int {LARGE}" in harness.call("show", [LARGE]).message
+    assert "has the int" in harness.call("show", [10**400]).message
+    assert harness.call("show", [2**60], LARGE) == repr(([2.0**60], LARGE))
+
+
+def test_call_by_name_may_write_a_float_without_an_exponent() -> None:
+    # JavaScript and Go write 2.0**60 as the shortest digits that identify it, and then zeros.
+    assert Harness(Meter).call("show", [1152921504606847000]) == repr(([2.0**60], 0))
+
+
+@pytest.mark.parametrize("space", [" ", "\n", "\t", "\r"])
+def test_large_integer_is_found_after_any_white_space(space: str) -> None:
+    assert create_decoder(msgspec.json.Decoder, list[float])(f"[{space}{LARGE}]") == [LARGE]

@@ -1,9 +1,12 @@
 """A decorated method is an ordinary method, and an alias in its types is the type itself."""
 
 import inspect
+import pickle
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import wraps
 from typing import Annotated, Any, Literal, TypeVar
 from unittest.mock import create_autospec
 
@@ -15,6 +18,9 @@ from typing_extensions import TypeAliasType
 import tercet
 from tercet.net.statemachine.classes.definition import definition_for_member, definition_of
 from tercet.net.values.aliases import without_aliases
+
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.releases import deploy, read, release
 
 T = TypeVar("T")
 
@@ -94,6 +100,41 @@ def test_second_decorator_is_refused(decorator: Any, method: Any) -> None:
         decorator(method)
 
 
+class SubStore(Store): ...
+
+
+class SubBoard(Board): ...
+
+
+@pytest.mark.parametrize("kind", [Store, Board, SubStore, SubBoard])
+def test_method_is_pickled_by_its_name(kind: Any) -> None:
+    assert vars(pickle.loads(pickle.dumps(kind.commit))) == vars(kind.commit)
+
+
+def test_decorator_above_a_command_is_refused() -> None:
+    def traced(function: Any) -> Any:
+        return wraps(function)(lambda *args: function(*args))
+
+    with pytest.raises(TypeError, match=r"Traced\.reset has a decorator above"):
+
+        class Traced(tercet.StateMachine):
+            @traced
+            @tercet.command
+            def reset(self) -> None: ...
+
+
+def test_method_that_wraps_one_of_another_class_belongs_to_its_own() -> None:
+    declaration = Board.commit.declaration
+
+    class Proxy:
+        @tercet.remote
+        @wraps(Board.commit)
+        async def commit(self, edit: str, *, times: int = 1) -> int:
+            return 0
+
+    assert Proxy.commit.service == "Proxy" and Proxy.commit.declaration != declaration
+
+
 def alias(target: Any, *parameters: Any) -> Any:
     return TypeAliasType("Alias", target, type_params=parameters)
 
@@ -148,3 +189,35 @@ def test_alias_declares_the_items_of_a_stream_and_held() -> None:
 
     signature = Agent.follow.signature
     assert signature.decode_result(signature.encode_result(Line("a"))) == Line("a")
+
+
+class Card(pydantic.BaseModel):
+    kind: Literal["card"] = "card"
+
+
+class Cash(pydantic.BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+class Coin(pydantic.BaseModel):
+    kind: Literal["coin"] = "coin"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+def test_alias_of_a_union_may_be_an_alternative_of_another() -> None:
+    names = {"Card": Card, "Cash": Cash}
+    exec("type Payment = Card | Cash\ntype Maybe[T] = T | None", names)
+    aliases: Any = names
+    assert without_aliases(aliases["Payment"] | Coin) == Card | Cash | Coin
+    assert without_aliases(aliases["Maybe"][Card] | str) == Card | None | str
+
+
+NESTED = Annotated[int | None, msgspec.Meta(title="count")] | str
+
+
+@pytest.mark.parametrize(("old", "new"), [(NESTED, int | None | str), (int | None | str, NESTED)])
+def test_stored_union_is_the_same_with_or_without_nesting(old: Any, new: Any) -> None:
+    # Version 0.3 has stored a nested union for some generic aliases.
+    harness = Harness(release({"data": old}, data=1))
+    deploy(harness, release({"data": new}, data=2))
+    assert read(harness) == 1

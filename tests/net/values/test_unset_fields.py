@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import make_dataclass
 from itertools import count
 from types import GenericAlias
 from typing import Any
@@ -199,3 +200,73 @@ def test_query_by_name_gets_only_the_fields() -> None:
             assert await db.call("users.get") == {"name": "ann", "email": None}
 
     tercet.SimulatedWorld(1, members=1, machines=[Users]).run(test)
+
+
+@pytest.mark.parametrize("value", [1, "text", {}, {"a": 1}, {"a": False}, {"a": True, "b": 2}, [True]])
+def test_key_of_a_user_that_is_spelled_like_the_mark_is_kept(value: Any) -> None:
+    data = {"a": 1, UNSET_KEY: value}
+    assert Codec(dict[str, Any], "data").decode(encode(data)) == data
+    assert msgspec.json.decode(json_without_marks(to_json(data).decode())) == data
+
+
+def holder(name: str, kind: Any) -> Any:
+    return make_dataclass("Holder", [(name, kind)])
+
+
+def converted(old: Any, kind: Any, function: Any) -> Harness:
+    harness = with_draft(old)
+    deploy(harness, release({"data": Table[int, kind]}, 2, change=conversion(kind, 2, function)))
+    return harness
+
+
+@pytest.mark.parametrize(
+    ("name", "function"),
+    [
+        ("drafts", lambda old: {"drafts": old["drafts"][::-1]}),
+        ("moved", lambda old: {"moved": (old["drafts"].pop(), old["drafts"].pop())}),
+    ],
+)
+def test_model_that_a_conversion_moves_keeps_its_own_unset_fields(name: str, function: Any) -> None:
+    drafts = GenericAlias(list, Patch)
+    old = holder("drafts", drafts)([Patch(email=None), Patch(name=None, email=None)])
+    harness = converted(old, holder(name, drafts), function)
+    given = run(harness, lambda shop: [sorted(each.model_fields_set) for each in getattr(shop.data[1], name)])
+    assert given == [["email", "name"], ["email"]]
+
+
+@pytest.mark.parametrize("kind", [dict[str, str | None], tuple[Any, Patch | None]])
+def test_model_that_a_conversion_turns_into_a_dict_has_no_mark(kind: Any) -> None:
+    is_pair = kind.__origin__ is tuple
+    old = holder("draft", Patch)(Patch(name="ann"))
+    harness = converted(
+        old, holder("draft", kind), lambda old: {"draft": [old["draft"], None]} if is_pair else old
+    )
+    plain = {"name": "ann", "email": None}
+    assert run(harness, lambda shop: repr(shop.data[1].draft)) == repr((plain, None) if is_pair else plain)
+
+
+@pytest.mark.parametrize(("phone", "expected"), [(None, {}), ("110", {"phone": "110"})])
+def test_field_that_a_conversion_adds_with_its_default_is_unset(phone: Any, expected: Any) -> None:
+    given = {"name": "ann", "email": None}
+    harness = converted(Patch(**given), patch("name", "email", "phone"), lambda old: {**old, "phone": phone})
+    assert changes(harness) == given | expected
+
+
+def test_model_keeps_its_unset_fields_through_two_conversions_of_one_release() -> None:
+    kind = holder("drafts", GenericAlias(list, Patch))
+    harness = with_draft(holder("draft", Patch)(Patch(name="ann")))
+    rename = conversion(kind, 2, lambda old: {"drafts": old["draft"]})
+    wrap = conversion(kind, 3, lambda old: {"drafts": [old["drafts"]]})
+    deploy(harness, release({"data": Table[int, kind]}, 3, rename=rename, wrap=wrap))
+    assert run(harness, lambda shop: list(shop.data[1].drafts[0].model_fields_set)) == ["name"]
+
+
+def test_model_keeps_its_unset_fields_until_the_conversion_of_an_inner_class() -> None:
+    inner = holder("drafts", GenericAlias(list, Patch))
+    outer = holder("moved", inner)
+    former = holder("drafts", Patch)
+    harness = with_draft(holder("inner", former)(former(Patch(name="ann"))))
+    move = conversion(outer, 2, lambda old: {"moved": old["inner"]})
+    wrap = conversion(inner, 2, lambda old: {"drafts": [old["drafts"]]})
+    deploy(harness, release({"data": Table[int, outer]}, 2, move=move, wrap=wrap))
+    assert run(harness, lambda shop: list(shop.data[1].moved.drafts[0].model_fields_set)) == ["name"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from dataclasses import make_dataclass
 from enum import Enum, IntFlag
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -107,3 +108,24 @@ async def test_result_of_another_kind_is_not_read_even_if_it_could_be_decoded(si
     async with site.callee.serve(release(int, 1)(), "s"):
         with pytest.raises(tercet.OutcomeUnknown, match="has run, but"):
             await site.caller.at("s").call(release(Enum("LEVEL", {"LOW": 1})).give)
+
+
+@on_site("trio")
+@pytest.mark.parametrize("array_like", [False, True])
+@pytest.mark.parametrize("default", [1, 2, msgspec.field(default_factory=lambda: 2)])
+async def test_omitted_default_never_becomes_another_value(
+    site: Site, default: Any, array_like: bool
+) -> None:
+    omitting = struct(("count", int, 1), omit_defaults=True, array_like=array_like)
+    complete = struct(("count", int, default), array_like=array_like)
+    receiver = release(complete)
+    async with site.callee.serve(receiver(), "in"), site.callee.serve(release(omitting, omitting())(), "out"):
+        for call in (
+            partial(site.caller.at("in").call, release(omitting).take, omitting()),
+            partial(site.caller.at("out").call, receiver.give),
+        ):
+            if default == 1:
+                assert (await call() or receiver.runs[0]) == complete(1)
+            else:
+                with pytest.raises(tercet.Unavailable, match="the receiver has another default"):
+                    await call()
