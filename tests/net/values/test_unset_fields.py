@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import make_dataclass
 from itertools import count
 from types import GenericAlias
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 import pydantic
@@ -270,3 +271,60 @@ def test_model_keeps_its_unset_fields_until_the_conversion_of_an_inner_class() -
     wrap = conversion(inner, 2, lambda old: {"drafts": [old["drafts"]]})
     deploy(harness, release({"data": Table[int, outer]}, 2, move=move, wrap=wrap))
     assert run(harness, lambda shop: list(shop.data[1].moved.drafts[0].model_fields_set)) == ["name"]
+
+
+def test_model_that_a_conversion_copies_keeps_its_unset_fields() -> None:
+    kind = holder("drafts", GenericAlias(list, Patch))
+    harness = converted(kind([Patch(name="ann")]), kind, deepcopy)
+    assert run(harness, lambda shop: list(shop.data[1].drafts[0].model_fields_set)) == ["name"]
+
+
+def test_conversion_marks_no_attribute_that_it_adds_to_a_struct() -> None:
+    kind = msgspec.defstruct("Holder", [("draft", Patch), ("tries", int, 0)], forbid_unknown_fields=True)
+    harness = converted(holder("draft", Patch)(Patch()), kind, lambda old: {**old, "tries": 0})
+    assert run(harness, lambda shop: shop.data[1].tries) == 0
+
+
+STRICT: Any = msgspec.defstruct("Patch", [("name", str | None, None)], forbid_unknown_fields=True)
+
+
+def test_struct_that_forbids_unknown_fields_reads_a_stored_model() -> None:
+    assert Codec(STRICT, "draft").decode(encode(patch("name")())) == STRICT()
+
+
+def test_timer_has_no_mark_for_a_class_that_is_no_model() -> None:
+    def shop(kind: Any) -> Any:
+        def put(shop: Any, value: Any) -> None:
+            shop.data = repr(value)
+
+        put.__annotations__["value"] = kind
+        return release({"data": str}, data="", put=tercet.command(put))
+
+    old = patch("name")
+    harness = Harness(shop(old))
+    run(harness, lambda shop: shop.set_timer("later", 60, shop.put, old()))
+    deploy(harness, shop(STRICT))
+    harness.time += 61
+    harness.run()
+    assert run(harness, lambda shop: shop.data) == repr(STRICT())
+
+
+def show(kind: Any) -> Any:
+    def put(shop: Any, value: Any) -> str:
+        return repr(value)
+
+    put.__annotations__["value"] = kind
+    return release({}, put=tercet.command(put))
+
+
+def test_argument_of_another_release_keeps_a_key_that_is_spelled_like_the_mark() -> None:
+    value = {UNSET_KEY: 1}
+    assert typed_call(Harness(show(dict[str, int | None])), show(dict[str, int]).put, value) == repr(value)
+
+
+def test_unset_field_of_an_argument_stays_absent_from_a_typed_dict() -> None:
+    class Keys(TypedDict, total=False):
+        name: str | None
+
+    old = patch("name")
+    assert typed_call(Harness(show(Keys)), show(old).put, old()) == "{}"

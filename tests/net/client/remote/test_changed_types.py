@@ -63,6 +63,7 @@ GRANT, RIGHTS = with_rights("READ", "WRITE")
 LEVEL: Any = Enum("LEVEL", {"LOW": -1})
 #: The caller's type and argument, and the callee's type.
 UNSAFE_ARGUMENTS = {
+    "integer that a float would round": (int, 2**53 + 1, float),
     "changed default that is omitted": (OMITTING, OMITTING(), struct(("count", int, 2), omit_defaults=True)),
     "unknown attribute with a value": (TAXED, TAXED(1, tax=5), struct(("count", int))),
     "unknown attribute in a list": (list[TAXED], [TAXED(1), TAXED(1, tax=5)], list[struct(("count", int))]),  # type: ignore[valid-type, misc]
