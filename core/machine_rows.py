@@ -115,9 +115,9 @@ class MachineRows:
         #: No group is empty. Each entry replaces this dict, so a reference to it is a snapshot of all rows.
         self.groups: dict[str, Group] = {}
         self.last: Position = (0, 0)  # of the last entry that took effect
-        #: For each group that a reader has added: the keys that entries have deleted since. An insertion may
-        #: have restored them, which no comparison of rows shows. This is not part of the replicated state.
-        self.deleted_keys: dict[str, list[bytes]] = {}
+        #: For each group that a reader has added: the writes of the entries since. They show a deletion that
+        #: an insertion has undone, unlike a comparison of rows. This is not part of the replicated state.
+        self.observed_writes: dict[str, list[GroupWrites]] = {}
         self._change = change
         self._record_deletions = delete
 
@@ -180,8 +180,8 @@ class MachineRows:
         for name, group_writes in writes.groups.items():
             if group_writes.clear and name in self.groups:
                 self._record_cleared(name)
-            if name in self.deleted_keys:
-                self.deleted_keys[name] += group_writes.delete
+            if name in self.observed_writes:
+                self.observed_writes[name].append(group_writes)
         self.groups = groups
         self.last = writes.position
         return [], ()

@@ -46,7 +46,7 @@ LOCAL: Final[dict[type, tuple[str, ...]]] = {
         "_pins", "_counts",  # of this member's reads
         "value_cache",  # the view of ``_histories`` reads through it
     ),
-    MachineRows: ("deleted_keys",),  # queues for this member's table feeds
+    MachineRows: ("observed_writes",),  # queues for this member's table feeds
     Lessor: ("_granted", "_removed"),  # queues for the lease expirer
     LeaseCommands: ("_store", "_lessor", "_counters"),  # references to other parts of the machine
     ApplyVersion: ("_members",),  # likewise

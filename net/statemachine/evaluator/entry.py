@@ -79,6 +79,7 @@ class EntryBuilder:
             self.has_changed_timers = True
         for group, key, value in outcome.writes:
             self.rows.write(group, key, value)
+        self.rows.end_call()
         if outcome.size > LARGE_FIELD_BYTES:
             self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
         batch.free_bytes -= outcome.size

@@ -10,6 +10,7 @@ from itertools import product
 import pytest
 
 from tercet.core.group import Group
+from tercet.core.machine_rows import GroupWrites
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.server.services import machine_table_keys
 
@@ -69,6 +70,21 @@ class Reader:
 
     def _assert_equals(self, feed):
         assert self._rows == dict(feed.rows.scan(self._request.start, self._request.stop or None))
+
+
+@pytest.mark.parametrize(
+    ("entries", "changed"),
+    [
+        ([GroupWrites(put={b"a": b""})], []),
+        ([GroupWrites(delete={b"a": None, b"x": None}), GroupWrites(put={b"a": b""})], [b"a"]),
+        ([GroupWrites(clear=True, put={b"a": b""}), GroupWrites(put={b"a": b"", b"b": b""})], [b"b"]),
+        ([GroupWrites(clear=True), GroupWrites(clear=True, put={b"a": b"", b"b": b""})], [b"a", b"b"]),
+    ],
+    ids=["update", "deletion", "clear", "two clears"],
+)
+def test_key_that_is_inserted_again_has_changed(entries, changed):
+    rows = Group({b"a": b"", b"b": b""})
+    assert machine_table_keys._Feed(1, rows, with_values=False).advance(rows.copy(), entries) == changed
 
 
 @pytest.mark.parametrize(("start", "stop"), RANGES)

@@ -17,8 +17,9 @@ class Jobs(tercet.StateMachine):
             del self.rows[key]
 
     @tercet.command
-    def clear(self) -> None:
+    def clear(self, put: tuple[int, ...] = ()) -> None:
         self.rows.clear()
+        self.rows.update(dict.fromkeys(put, ""))
 
 
 async def until_keys(tasks: Tasks, *keys: object, seconds: float = 25) -> None:

@@ -81,6 +81,28 @@ async def test_row_that_is_inserted_again_gets_a_new_task(env: RecipeEnv, is_one
         assert sorted(task.key for task in tasks.started) == [1, 1, 2, 3]
 
 
+@pytest.mark.parametrize("is_one_entry", [False, True])
+@recipe_test
+async def test_cleared_row_gets_a_new_task_unless_the_same_command_has_restored_it(
+    env: RecipeEnv, is_one_entry: bool
+) -> None:
+    tasks = Tasks()
+    await env.other.call(Jobs.change, [1, 2, 3], [])
+    async with env.db.spread("work", Jobs.rows, tasks.run, "x"):
+        await until_keys(tasks, 1, 2, 3)
+        await settle()
+        with env.client.delaying("TableKeys response"):
+            async with trio.open_nursery() as calls:
+                with stalled(env) if is_one_entry else nullcontext():
+                    calls.start_soon(env.other.call, Jobs.clear, (2,))
+                    await trio.sleep(0.05)
+                    calls.start_soon(env.other.call, Jobs.change, [1, 2], [], "an update restarts nothing")
+                    await trio.sleep(0.05)
+        await settle()
+        assert sorted(task.key for task in tasks.started) == [1, 1, 2, 3]
+        await until_keys(tasks, 1, 2)
+
+
 @recipe_test
 async def test_task_gets_the_result_of_deleting_its_own_row(env: RecipeEnv) -> None:
     async def delete(key: int) -> None:
