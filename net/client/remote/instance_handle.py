@@ -15,13 +15,13 @@ from ..holding.loss import Cause
 class InstanceCalls(Protocol):
     """The calls of an instance with a key."""
 
-    is_in_block: bool  # its ``serve`` was entered inside another block, such as a task of ``spread``
+    is_in_asyncio_task: bool  # its ``serve`` runs on asyncio, in the task of ``spread`` that has its ``held``
 
     def end_calls(self) -> None:
         """Cancel the calls, because the key is lost. The cleanup of the body may be slow."""
 
     def drain(self) -> bool:
-        """Take no new calls. Return whether running ones still have grace. Thread-safe."""
+        """Take no new calls. Return whether unfinished ones still have grace. Thread-safe."""
 
 
 class InstanceHandle(LockHandle):
@@ -51,7 +51,7 @@ class InstanceHandle(LockHandle):
     def lose(self, cause: Cause) -> None:
         # A cancelled task of ``spread`` has its key until it ends, and cancels a ``serve`` inside it. On
         # asyncio, a loss would also interrupt the cleanup, which may write.
-        is_cancelled_by_task = isinstance(cause, Reason) and self._calls and self._calls.is_in_block
+        is_cancelled_by_task = isinstance(cause, Reason) and self._calls and self._calls.is_in_asyncio_task
         if self.cause is None and not self.has_ended and not is_cancelled_by_task:
             super().lose(cause)
             if self._calls is not None:

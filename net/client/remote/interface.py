@@ -10,7 +10,10 @@ from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from tercet.core.remote.keys import Address, address_of, check_key, end_of, service_prefix
+from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.real.client_world import process_name
 
 from ...statemachine.jobs.options import check_seconds
@@ -18,6 +21,7 @@ from ..holding.attempt import Attempt
 from ..holding.fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
 from ..holding.handle import Fence, LockHandle
 from ..holding.lease import check_ttl
+from ..recipes.spread.claim import Run
 from ..rpc.client import RpcClient
 from .calls import CallSender
 from .driver import EndpointDriver
@@ -57,8 +61,11 @@ class LoopEndpoint:
 class _Calls:
     """See ``InstanceCalls``."""
 
-    def __init__(self, local: LoopEndpoint, instance: Instance, grace: float) -> None:
-        self.is_in_block = _is_in_other_block()
+    def __init__(
+        self, local: LoopEndpoint, instance: Instance, fence: LockHandle | None, grace: float
+    ) -> None:
+        is_in_task = isinstance(fence, Run) and fence.task == CURRENT_TASK.get()
+        self.is_in_asyncio_task = is_in_task and not trio.lowlevel.in_trio_run()
         self._local = local
         self._instance = instance
         self._grace = grace
@@ -73,7 +80,9 @@ class _Calls:
         now = self._local.driver.now()
         self._grace_ends_at = min(self._grace_ends_at, now + self._grace)
         self._instance.is_open = False
-        return bool(self._instance.tasks) and now < self._grace_ends_at
+        # A node that leaves may close its client next, which would drop the unsent results.
+        is_busy = bool(self._instance.tasks) or self._local.driver.endpoint.has_unsent_results
+        return is_busy and now < self._grace_ends_at
 
 
 class ClientEndpoints:
@@ -156,7 +165,7 @@ class ClientEndpoints:
         local = get_local()
         address = self._address(local, instance)
         served = served_class(instance.kind)
-        hold = self._keys.hold_key(address, served, fence, ttl, _Calls(local, instance, grace))
+        hold = self._keys.hold_key(address, served, fence, ttl, _Calls(local, instance, fence, grace))
         async with self._classes.serving(served), local.driver.loop.scope_on_client(hold) as own_handle:
             instance.held = handle = own_handle if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
@@ -184,14 +193,9 @@ class ClientEndpoints:
         return method_samples([*self._earlier_metrics.items(), *present])
 
 
-def _is_in_other_block() -> bool:
-    """Return whether a block other than a ``serve`` encloses the caller."""
-    return any(block.is_open and type(block) is not _InstanceBlock for block in BLOCKS.get())
-
-
 def _fence_of(held: Fence) -> LockHandle | None:
     """Return the handle that fences a takeover. Inside a lock or a task, it must not be omitted."""
-    if held is None and not _is_in_other_block():
+    if held is None and all(type(block) is _InstanceBlock for block in BLOCKS.get() if block.is_open):
         held = UNFENCED
     fence = require_fence(held, "serve")
     if isinstance(fence, Attempt):

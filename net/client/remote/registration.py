@@ -74,7 +74,7 @@ class ServedKeys:
         tenure = Tenure.KEY if fence is None else Tenure.HELD
         # With ``held``, the row has the lease of that handle, and so ends with its lock at the latest.
         lease_scope = self._leases.use(address.endpoint, ttl) if fence is None else nullcontext(fence.lease)
-        async with lease_scope as lease:
+        async with self._removing_row(address), lease_scope as lease:
             handle = InstanceHandle(address, lease, fence, calls)
             try:
                 with handle.cancel_scope:
@@ -84,19 +84,25 @@ class ServedKeys:
                         yield handle
                     await confirm_key(self._client, handle.fence)  # the directory may be stale
             finally:
-                await self._give_up(handle, waits=not handle.lost)
+                handle.end()
         if handle.cause is not None:
             raise error_for(handle.cause)
 
-    async def _give_up(self, handle: InstanceHandle, *, waits: bool) -> None:
-        handle.end()
-        directory = self.directory(handle.address.service)
-        directory.forget(handle.address)
-        removed = self._remover.remove_soon(handle.key)
-        if waits:
-            with trio.CancelScope(shield=True), self._client.world.clock.timeout(REVOKE_SECONDS):
-                await removed.wait()
-        del directory.owners[handle.key]
+    @asynccontextmanager
+    async def _removing_row(self, address: Address) -> AsyncIterator[None]:
+        """After the body, delete the row that ``_take`` may have written in it."""
+        directory = self.directory(address.service)
+        try:
+            yield
+        finally:
+            if handle := directory.owners.get(address.row()):
+                directory.forget(address)
+                removed = self._remover.remove_soon(handle.key)
+                # The last user of a lease has already waited for the revocation, which deletes the row.
+                if handle.cause is None and not handle.lease.lost:
+                    with trio.CancelScope(shield=True), self._client.world.clock.timeout(REVOKE_SECONDS):
+                        await removed.wait()
+                del directory.owners[handle.key]
 
     async def _take(
         self, handle: InstanceHandle, served: ServedClass, fence: LockHandle | None, tenure: Tenure,
@@ -198,12 +204,9 @@ class ServedKeys:
             if handle.cause is not None:
                 raise error_for(handle.cause)
 
-        try:
+        # Not after each attempt: the next one writes the same row, which a late removal would delete.
+        async with self._removing_row(address):
             await loop.run(keep_row)
-        finally:
-            # Not after each attempt: the next one writes the same row, which a late removal would delete.
-            if handle := directory.owners.get(address.row()):
-                await self._give_up(handle, waits=handle.cause is None and bool(handle.revision))
 
 
 def _may_displace(own_tenure: Tenure, tenure: str) -> bool:

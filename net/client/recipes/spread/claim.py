@@ -76,6 +76,7 @@ class Run(LockHandle):
     def __init__(self, claim: Claim) -> None:
         super().__init__(claim.key, claim.revision, claim.lease, parent=claim)
         self.claim = claim
+        self.task = ("", "")  # the value of ``CURRENT_TASK`` in its task
         self.error: BaseException | None = None  # what the task has raised
         self.pending_calls: list[_Call] = []
         self._cancelled_calls: list[_Call] = []  # those of them whose callers have left

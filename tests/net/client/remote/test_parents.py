@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
+import trio
 
 import tercet
 
 from tests.support.net.client.remote import (
     FOREVER,
+    Broken,
+    Job,
     Script,
     Site,
     Worker,
@@ -48,6 +52,59 @@ async def test_block_in_another_task_ends_with_a_held_whose_lease_remains(site: 
     assert type(await server.wait(1)) is tercet.LeaseLost
     await sleep(0.5)
     assert not handles[0].lease.lost and await db.served(Worker) == []
+
+
+@on_site()
+@pytest.mark.parametrize("other", ["lock", "spread"])
+async def test_block_inside_another_block_does_not_wait_for_the_task_of_its_held(
+    site: Site, other: str
+) -> None:
+    db = site.callee
+    handles: list[tercet.LockHandle] = []
+    servers = []
+
+    async def own(key: str, held: tercet.LockHandle) -> None:
+        handles.append(held)
+        try:
+            await sleep(FOREVER)
+        finally:
+            await clean_up(3)
+
+    async def serve(*_: object) -> None:
+        servers.append(await site.serve(db, Worker(), "w", held=handles[0]))
+        await sleep(FOREVER)
+
+    async def run_other_block() -> None:
+        async with db.lock("l") if other == "lock" else db.spread("other", ["k"], serve):
+            await (serve() if other == "lock" else sleep(FOREVER))
+
+    async with db.spread("s", ["k"], own):
+        await until(lambda: handles)
+        site.start(run_other_block)
+        await until(lambda: servers)
+        left_at = now()
+        ended_at = site.start(end_time_of, servers[0])
+    assert await ended_at.wait() - left_at < 1
+    assert type(servers[0].outcome) is tercet.LeaseLost
+
+
+async def end_time_of(job: Job) -> float:
+    await job.wait()
+    return now()
+
+
+@on_site("trio")
+async def test_block_that_its_task_cannot_cancel_ends_with_the_held(site: Site) -> None:
+    db = site.callee
+
+    async def own(key: str, held: tercet.LockHandle) -> None:
+        with trio.CancelScope(shield=True):  # as if it ran in a thread
+            await serve_forever(db, Worker(), key, held=held)
+
+    async with db.spread("s", ["w"], own):
+        await site.caller.at("w").call(Worker.whose)
+        left_at = now()
+    assert now() - left_at < 1
 
 
 @on_site()
@@ -99,6 +156,27 @@ async def test_node_that_leaves_lets_calls_write_within_the_grace(
     assert started == ["busy"] and not new_call.has_ended
 
 
+@on_site()
+async def test_node_that_leaves_and_closes_its_client_first_sends_its_results(site: Site) -> None:
+    started = []
+
+    async def read_late() -> bytes:
+        started.append(True)
+        await sleep(1)
+        return bytes(1 << 20)
+
+    async with site.connect() as db:
+
+        async def own(key: str, held: tercet.LockHandle) -> None:
+            await serve_forever(db, Script(read_late), key, held=held, grace=30)
+
+        async with db.spread("s", ["k"], own):
+            calls = [site.start(site.caller.at("k").call, Script.run) for _ in range(24)]
+            await until(lambda: len(started) == len(calls))
+        await sleep(0.05)  # for the last packet
+    assert {type(await call.wait()) for call in calls} == {bytes}
+
+
 async def call_after(seconds: float, db: Any, key: str) -> None:
     await sleep(seconds)
     await db.at(key).call(Script.run)
@@ -124,3 +202,14 @@ async def test_key_that_moves_to_a_new_node_fails_no_call(site: Site) -> None:
     site.start(node, site.caller, "new")
     assert [await call.wait() for call in calls] == ["old", "old"]
     assert sorted([await site.caller.at(key).call(Worker.whose) for key in "ab"]) == ["new", "old"]
+
+
+@on_site()
+@pytest.mark.parametrize("key", ["k", None])
+async def test_exit_after_an_error_waits_one_second_for_a_silent_member(site: Site, key: str | None) -> None:
+    with ExitStack() as faults, pytest.raises(Broken):
+        async with site.callee.serve(Worker(), key, grace=30):
+            faults.enter_context(site.world.pause("n1"))
+            left_at = now()
+            raise Broken
+    assert now() - left_at == pytest.approx(1, abs=0.1)
