@@ -32,7 +32,6 @@ async def call_task(
     TASK_ATTEMPTS.send(TaskAttempt(name, held.revision))
     has_returned = False
     error = None
-    held.attach()
     try:
         with held.cancel_scope, log.running(held, name):
             await task()

@@ -24,15 +24,8 @@ _DEFINITE_ERRORS: Final = (Rejected, TypeError, ValueError)
 _DRAIN_POLL_SECONDS: Final = 0.02
 
 
-def reason_of(held: LockHandle) -> Reason | None:
-    """Return why a claim or a run was cancelled, or None if it was not."""
-    return held.cause if isinstance(held.cause, Reason | None) else Reason.LEASE_ENDED
-
-
 class Claim(LockHandle):
     """One acquisition of a key. Its node releases it once it is lost and its runs have ended."""
-
-    reason = property(reason_of)
 
     def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
         super().__init__(key, revision, lease)
@@ -41,6 +34,11 @@ class Claim(LockHandle):
         self.is_slow_to_end = False
         self.tasks: trio.Nursery  # of its runs and their calls
         self.running: dict[Run, object] = {}  # each with the key that its task was given
+
+    @property
+    def reason(self) -> Reason | None:
+        """Why it was cancelled, or None if it was not."""
+        return self.cause if isinstance(self.cause, Reason | None) else Reason.LEASE_ENDED
 
     def move(self, reason: Reason, clock: Clock) -> None:
         """Lose the claim as planned: first, each ``serve`` under it gets its grace."""
@@ -69,9 +67,10 @@ class _Call:
 
 
 class Run(LockHandle):
-    """The ``held`` of one run. It has the token of its claim, and tracks the calls that use it."""
+    """The ``held`` of one run. It has the token of its claim, and tracks the calls that use it.
 
-    reason = property(reason_of)
+    It needs no ``attach``, because its task runs in the cancel scope of the claim.
+    """
 
     def __init__(self, claim: Claim) -> None:
         super().__init__(claim.key, claim.revision, claim.lease, parent=claim)
@@ -82,6 +81,11 @@ class Run(LockHandle):
         self._cancelled_calls: list[_Call] = []  # those of them whose callers have left
         self._unknown_calls: set[_Call] = set()  # other threads change this too
         self._loop = trio.lowlevel.current_trio_token()
+
+    @property
+    def reason(self) -> Reason | None:
+        """Why it or its claim was cancelled, or None."""
+        return self.cause if isinstance(self.cause, Reason) else self.claim.reason
 
     @property
     def has_unknown_write(self) -> bool:
