@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Self
 
 import trio
 
+from ...common.wakeup import WaitList
+
 if TYPE_CHECKING:
     from ...replica.replica import Replica
 
@@ -41,13 +43,9 @@ class LeadershipSource:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self.changed = trio.Event()
-        replica.on_soft_state.append(lambda _: self._notify())
-        replica.on_members.append(self._notify)
-
-    def _notify(self) -> None:
-        self.changed.set()
-        self.changed = trio.Event()
+        self.changed = WaitList()
+        replica.on_soft_state.append(lambda _: self.changed.wake())
+        replica.on_members.append(self.changed.wake)
 
     def current(self) -> Leadership:
         """Return the current view."""
@@ -72,6 +70,6 @@ class LeadershipChanges:
     async def __anext__(self) -> Leadership:
         await trio.lowlevel.checkpoint()
         while (view := self._source.current()) == self._last:
-            await self._source.changed.wait()
+            await self._source.changed.sleep()
         self._last = view
         return view

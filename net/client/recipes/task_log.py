@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import trio
 
@@ -28,11 +28,6 @@ from .task_errors import ErrorSource
 
 #: A cancelled task that takes longer to end is logged.
 SLOW_CLEANUP_SECONDS: Final = 1.0  # Fixed: it ends no cleanup.
-
-
-class _ExpectedEnd(NamedTuple):
-    due_at: float  # on the monotonic clock
-    reason: str  # of the cancellation
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +52,8 @@ class _RunningTask:
         self._held = held
         self.name = name
         self.context = trio.lowlevel.current_task().context
-        self.is_cancelled = False
-        self.expected_end: _ExpectedEnd | None = None  # None also once the task was logged
+        self.reason = ""  # of its cancellation
+        self.due_at = inf  # of its warning, on the monotonic clock
 
     def __enter__(self) -> None:
         self._running[self._held] = self
@@ -123,13 +118,12 @@ class TaskLog:
         This has no effect on a task that is not running, or whose end is already expected.
         """
         task = self._running.get(held)
-        if task is None or task.is_cancelled:
+        if task is None or task.reason:
             return
-        due_at = self._clock.monotonic() + seconds
-        task.is_cancelled = True
-        task.expected_end = _ExpectedEnd(due_at, reason)
-        if due_at < self._next_due_at:
-            self._next_due_at = due_at
+        task.reason = reason
+        task.due_at = self._clock.monotonic() + seconds
+        if task.due_at < self._next_due_at:
+            self._next_due_at = task.due_at
             self._due_earlier.wake()
 
     async def _log_slow_cleanups(self) -> None:
@@ -143,13 +137,10 @@ class TaskLog:
             now = max(due_at, self._clock.monotonic())  # the clock may show less, because of rounding
             self._next_due_at = inf
             for task in self._running.values():
-                if task.expected_end is None:
-                    continue
-                if task.expected_end.due_at > now:
-                    self._next_due_at = min(self._next_due_at, task.expected_end.due_at)
-                    continue
-                self._warn(task.context, template, {"task": task.name, "reason": task.expected_end.reason})
-                task.expected_end = None
+                if task.due_at <= now:
+                    self._warn(task.context, template, {"task": task.name, "reason": task.reason})
+                    task.due_at = inf
+                self._next_due_at = min(self._next_due_at, task.due_at)
 
     def _warn(self, context: Context, template: str, fields: dict[str, str]) -> None:
         warning = _Warning(template, template.format_map(fields))

@@ -2,26 +2,51 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from functools import partial
+from math import inf
+
+import trio
 
 from tercet.core.remote.keys import Address
-from tercet.net.common.task_events import Reason
+from tercet.net.common.task_events import CURRENT_TASK, Reason
 
 from ..holding.handle import LockHandle
 from ..holding.lease import Lease
 from ..holding.loss import Cause
+from ..recipes.spread.claim import Run
+from .driver import EndpointDriver
+from .hosting import Instance, MethodRunner
 
 
-class InstanceCalls(Protocol):
-    """The calls of an instance with a key."""
+class InstanceCalls:
+    """The calls of an instance with a key. Create this in the task that enters its ``serve``."""
 
-    is_in_asyncio_task: bool  # its ``serve`` runs on asyncio, in the task of ``spread`` that has its ``held``
+    def __init__(
+        self, driver: EndpointDriver, host: MethodRunner, instance: Instance, held: LockHandle | None,
+        grace: float,
+    ) -> None:  # fmt: skip
+        is_in_task_of_held = isinstance(held, Run) and held.task == CURRENT_TASK.get()
+        self.is_in_asyncio_task = is_in_task_of_held and not trio.lowlevel.in_trio_run()
+        self._driver = driver
+        self._host = host
+        self._instance = instance
+        self._grace = grace
+        self._grace_ends_at = inf
 
     def end_calls(self) -> None:
         """Cancel the calls, because the key is lost. The cleanup of the body may be slow."""
+        self._driver.loop.from_client(partial(self._host.on_loss, self._instance))
 
     def drain(self) -> bool:
         """Take no new calls. Return whether unfinished ones still have grace. Thread-safe."""
+        if not self._grace:
+            return False
+        now = self._driver.now()
+        self._grace_ends_at = min(self._grace_ends_at, now + self._grace)
+        self._instance.is_open = False
+        # A node that leaves may close its client next, which would drop the unsent results.
+        is_busy = bool(self._instance.tasks) or self._driver.endpoint.has_unsent_results
+        return is_busy and now < self._grace_ends_at
 
 
 class InstanceHandle(LockHandle):

@@ -5,15 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
 from itertools import count
-from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
-
 from tercet.core.remote.keys import Address, address_of, check_key, end_of, service_prefix
-from tercet.net.common.task_events import CURRENT_TASK
 from tercet.net.real.client_world import process_name
 
 from ...statemachine.jobs.options import check_seconds
@@ -21,11 +16,11 @@ from ..holding.attempt import Attempt
 from ..holding.fencing import BLOCKS, UNFENCED, Block, handle_of, require_fence
 from ..holding.handle import Fence, LockHandle
 from ..holding.lease import check_ttl
-from ..recipes.spread.claim import Run
 from ..rpc.client import RpcClient
 from .calls import CallSender
 from .driver import EndpointDriver
 from .hosting import Instance, MethodRunner
+from .instance_handle import InstanceCalls
 from .loop import ApplicationLoop
 from .method import remote_methods, served_class, service_of
 from .metrics import MethodMetrics, method_samples
@@ -56,33 +51,6 @@ class LoopEndpoint:
         self.host = MethodRunner(self.driver)
         keys.endpoints.add(self.driver.endpoint.id)
         self.driver.start(self.host, self.calls.withdraw_moved)
-
-
-class _Calls:
-    """See ``InstanceCalls``."""
-
-    def __init__(
-        self, local: LoopEndpoint, instance: Instance, fence: LockHandle | None, grace: float
-    ) -> None:
-        is_in_task = isinstance(fence, Run) and fence.task == CURRENT_TASK.get()
-        self.is_in_asyncio_task = is_in_task and not trio.lowlevel.in_trio_run()
-        self._local = local
-        self._instance = instance
-        self._grace = grace
-        self._grace_ends_at = inf
-
-    def end_calls(self) -> None:
-        self._local.driver.loop.from_client(partial(self._local.host.on_loss, self._instance))
-
-    def drain(self) -> bool:
-        if not self._grace:
-            return False
-        now = self._local.driver.now()
-        self._grace_ends_at = min(self._grace_ends_at, now + self._grace)
-        self._instance.is_open = False
-        # A node that leaves may close its client next, which would drop the unsent results.
-        is_busy = bool(self._instance.tasks) or self._local.driver.endpoint.has_unsent_results
-        return is_busy and now < self._grace_ends_at
 
 
 class ClientEndpoints:
@@ -165,7 +133,8 @@ class ClientEndpoints:
         local = get_local()
         address = self._address(local, instance)
         served = served_class(instance.kind)
-        hold = self._keys.hold_key(address, served, fence, ttl, _Calls(local, instance, fence, grace))
+        calls = InstanceCalls(local.driver, local.host, instance, fence, grace)
+        hold = self._keys.hold_key(address, served, fence, ttl, calls)
         async with self._classes.serving(served), local.driver.loop.scope_on_client(hold) as own_handle:
             instance.held = handle = own_handle if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):

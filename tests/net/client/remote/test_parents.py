@@ -54,7 +54,7 @@ async def test_block_in_another_task_ends_with_a_held_whose_lease_remains(site: 
     assert not handles[0].lease.lost and await db.served(Worker) == []
 
 
-@on_site()
+@on_site("asyncio", "trio")
 @pytest.mark.parametrize("other", ["lock", "spread"])
 async def test_block_inside_another_block_does_not_wait_for_the_task_of_its_held(
     site: Site, other: str
@@ -107,7 +107,7 @@ async def test_block_that_its_task_cannot_cancel_ends_with_the_held(site: Site) 
     assert now() - left_at < 1
 
 
-@on_site()
+@on_site("asyncio", "trio")
 async def test_block_in_a_task_ends_with_it_and_its_cleanup_may_write(site: Site) -> None:
     db = site.callee
     outlasting = []
