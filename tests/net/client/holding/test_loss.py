@@ -52,3 +52,17 @@ async def test_descendant_on_another_loop_is_cancelled_there(ending: str) -> Non
         return child.lost
 
     assert await trio.to_thread.run_sync(trio.run, hold)
+
+
+async def test_drain_waits_for_a_busy_descendant_only_until_the_loss() -> None:
+    class Busy(Handle):
+        def drain(self) -> bool:
+            return True
+
+    root = Handle(None)
+    attached(root)
+    assert not root.drain()
+    Busy(root).attach()
+    assert root.drain()
+    root.lose("why")
+    assert not root.drain()

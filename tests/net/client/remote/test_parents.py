@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -213,3 +213,38 @@ async def test_exit_after_an_error_waits_one_second_for_a_silent_member(site: Si
             left_at = now()
             raise Broken
     assert now() - left_at == pytest.approx(1, abs=0.1)
+
+
+@on_site("trio")
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_exit_under_a_remaining_lease_waits_only_for_a_row_that_it_has(
+    site: Site, is_lost: bool
+) -> None:
+    await site.serve(site.callee, Script(now), "keeps the lease")
+    with ExitStack() as faults, suppress(Broken, tercet.LeaseLost):
+        async with site.callee.serve(Worker(), "k") as held:
+            try:
+                if is_lost:
+                    await site.caller.delete(held.key, held=tercet.UNFENCED)
+                    await sleep(FOREVER)
+                raise Broken
+            finally:
+                faults.enter_context(site.world.pause("n1"))
+                left_at = now()
+    assert now() - left_at == pytest.approx(0 if is_lost else 1, abs=0.1)
+
+
+@on_site()
+@pytest.mark.parametrize("source", ["election", "semaphore", "queue"])
+async def test_block_ends_with_the_block_of_another_client(site: Site, source: str) -> None:
+    db = site.caller
+    await db.queue("q").put("item")
+    blocks = {
+        "election": lambda: db.election("e").campaign("me"),
+        "semaphore": lambda: db.semaphore("s", 2),
+        "queue": lambda: db.queue("q").take(),
+    }
+    async with blocks[source]() as held:
+        server = await site.serve(site.callee, Worker(), "w", held=held)
+    assert type(await server.wait(0.2)) is tercet.LeaseLost
+    assert await db.served(Worker) == []
