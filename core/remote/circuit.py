@@ -43,6 +43,8 @@ _PARTS_PER_SHARE: Final = 4
 _PART_BYTES_MAX: Final = 128 << 10
 #: A batch of this size becomes a packet. With one more part, it is still below ``PACKET_BYTES_MAX``.
 _BATCH_BYTES: Final = 64 << 10
+#: Linux's initial send buffer of a TCP socket.
+_SOCKET_BYTES_MIN: Final = 16 << 10
 #: The longest value is a batch of items whose last one has the largest size.
 _JOINED_BYTES_MAX: Final = VALUE_BYTES_MAX + STREAM_BATCH_BYTES
 #: A correct end acknowledges a packet with its next ping or pong, long before this many ticks.
@@ -160,6 +162,11 @@ class Circuit:
         self._shared.count_circuits(-1)
 
     # Sending.
+
+    @property
+    def may_be_buffered(self) -> bool:
+        """Whether more is unacknowledged than a socket takes at once. A close would drop the rest."""
+        return self._in_flight > _SOCKET_BYTES_MIN
 
     def _fits(self, size: int) -> bool:
         """Return whether a frame of this size needs no place in the queue."""

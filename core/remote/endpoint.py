@@ -173,8 +173,10 @@ class Endpoint:
 
     @property
     def has_unsent_results(self) -> bool:
-        """Whether results or items wait for a window."""
-        return self.shared.unsent_bytes > 0
+        """Whether results or items wait for a window, or may still be in the buffer of a link."""
+        return self.shared.unsent_bytes > 0 or any(
+            callee.may_be_buffered for callee in self._callees.values()
+        )
 
     # Links.
 

@@ -173,7 +173,6 @@ async def test_node_that_leaves_and_closes_its_client_first_sends_its_results(si
         async with db.spread("s", ["k"], own):
             calls = [site.start(site.caller.at("k").call, Script.run) for _ in range(24)]
             await until(lambda: len(started) == len(calls))
-        await sleep(0.05)  # for the last packet
     assert {type(await call.wait()) for call in calls} == {bytes}
 
 
