@@ -12,13 +12,12 @@ its descendants, on whichever loop they run. Before a planned loss, ``drain`` le
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import trio
 
 #: Why a handle was lost: the error that its block raises, or a description such as a ``Reason``.
 Cause: TypeAlias = Exception | str
-_RELEASED: Final = "its lease or its `held` was released"
 
 
 class Handle:
@@ -52,7 +51,7 @@ class Handle:
             if ancestor.cause is not None:
                 self.lose(ancestor.cause)
             if ancestor.has_ended:
-                self.lose(_RELEASED)
+                self.lose(f"{ancestor!r} was released")
 
     def lose(self, cause: Cause) -> None:
         """Internal: cancel the body and the descendants. After a loss or the end, this does nothing."""
@@ -66,7 +65,8 @@ class Handle:
         self.has_ended = True
         for ancestor in self._ancestors:
             ancestor._descendants.pop(self, None)
-        self._lose_descendants(_RELEASED)
+        if self._descendants:
+            self._lose_descendants(f"{self!r} was released")
 
     def drain(self) -> bool:
         """Internal: announce a planned loss. Return whether running work needs more time. Thread-safe."""
