@@ -28,7 +28,7 @@ from tercet.core.errors import TercetError
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
 from tercet.core.trace import Raised
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.common.address import read_url
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.common.request_memory import RequestMemory

@@ -24,7 +24,7 @@ from tercet.core.mvcc.record import Record
 from tercet.core.raft.state import RaftState
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.embed.in_process import LocalClient
 from tercet.net.replica.replica import Replica
 from tercet.net.world import World

@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.commands import CommandSender
 
 from .mutation import Mutation, replaced

@@ -9,11 +9,11 @@ from typing import Any
 from tercet.core.wire.services import PARTIAL_RESULTS
 from tercet.net.client.keys.observe import Observer
 from tercet.net.client.keys.transaction import Transaction
-from tercet.net.client.rpc import Compare, RpcClient
 from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.reads import QueryKind
 from tercet.net.client.rpc.retry import RetryState
-from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.rpc.values import Compare, GetResult
 
 from .mutation import Mutation, replaced
 

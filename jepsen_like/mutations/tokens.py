@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 
 from tercet.core.auth.tokens import SimpleTokens, digest_of
 from tercet.core.auth.values import Identity
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.server.auth.jwt import JwtTokens
 
 from .mutation import Mutation, replaced

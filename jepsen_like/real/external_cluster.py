@@ -24,9 +24,10 @@ from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.credentials import Credentials
-from tercet.net.client.rpc import Compare, Delete, Get, RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, Unreachable
 from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import Compare, Delete, Get
 from tercet.net.common.address import read_url
 from tercet.net.common.user_input import split_list
 from tercet.net.config.member_config import MemberConfig

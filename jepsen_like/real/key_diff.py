@@ -10,7 +10,7 @@ from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto.kv_pb2 import KeyValue
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.checkers.state_diff import describe_rows
 from tercet.sim.faults.operator import with_login
 

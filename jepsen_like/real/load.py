@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import trio
 
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.faults.nemesis import Nemesis

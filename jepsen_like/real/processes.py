@@ -15,7 +15,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.common import portable
 from tercet.net.real.launch import TERCET, member_flags
 from tercet.net.real.world import real_world

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.common.violation import Checker, Violation

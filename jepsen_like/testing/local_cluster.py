@@ -17,7 +17,7 @@ from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.bridges.trio_thread import TrioThread
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.testbed.fault_handle import FaultHandle
 
 from ..real.network import ProxyNetwork, RunClock

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.sim.faults.operator import LOGIN, call_unary, with_login
 
 from ..history.format import Operation, Response
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.sim.run import ClientContext
 
 _PAUSE_MS: Final = 1500

@@ -26,7 +26,7 @@ from tercet.net.client.holding.fencing import UNFENCED
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.spread import runner as spread_runner
 from tercet.net.client.recipes.work import tasks as work_tasks
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.statemachine.declare import command

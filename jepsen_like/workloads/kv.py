@@ -29,7 +29,7 @@ from .recorder import Recorder
 from .watch import WatchClient
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.sim.run import ClientContext
 
 _PAUSE_FRACTION: Final = 0.5  # fraction of bursts that are followed by a pause

@@ -17,7 +17,7 @@ from .clients.operations import perform
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.sim.run import ClientContext
 
 #: How long clients wait between their last renewal and the final read.

@@ -18,7 +18,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.cluster import Cluster
 
 from .features.base import Anomaly, FeatureClient, Indeterminate, run_feature

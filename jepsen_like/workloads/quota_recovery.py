@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.sim.faults.operator import LOGIN, call_unary, with_login
 
 from .recorder import Recorder

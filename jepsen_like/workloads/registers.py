@@ -25,7 +25,7 @@ from .recorder import Recorder
 
 if TYPE_CHECKING:
     from tercet.net.client.client import Client
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.sim.run import ClientContext
 
 

@@ -22,8 +22,8 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Compacted, Event, WatchCancelled
-from tercet.net.client.rpc.values import event_of
+from tercet.net.client.rpc.errors import Compacted, WatchCancelled
+from tercet.net.client.rpc.values import Event, event_of
 
 from ..history.format import Watch, WatchBatch, WatchEvent
 from .clients.operations import kv_of
@@ -31,8 +31,8 @@ from .generator import open_range_end
 from .recorder import Recorder, WatchRecord
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
     from tercet.net.client.rpc.channel import Call
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.net.client.rpc.watch import Watch as LibraryWatch
     from tercet.sim.run import ClientContext
 

@@ -43,7 +43,7 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
 async def _join_v3_discovery(world: World, config: MemberConfig) -> MemberConfig:
     """Connect to the cluster at ``--discovery-endpoints``, and run ``_register_and_wait`` there."""
     # Lazy: a member needs the gRPC client only here, before its first start.
-    from ..client.rpc import open_client
+    from ..client.rpc.client import open_client
     from ..client.rpc.connection import KeepaliveParams
     from .discovery_v3 import V3Discovery
 

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ..client.rpc import Compacted, GetResult, RpcClient, prefix_end
+from ..client.rpc.client import RpcClient
+from ..client.rpc.errors import Compacted
+from ..client.rpc.prefix import prefix_end
+from ..client.rpc.values import GetResult
 from ..world import World
 from .discovery_base import DiscoveryState, parse_size, with_retries
 from .discovery_srv import DiscoveryFailed

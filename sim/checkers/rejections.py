@@ -18,8 +18,8 @@ from tercet.core.auth.commands import AUTH_COMMANDS, unwrap
 from tercet.core.command import HEADER, ApplyResult, Command
 from tercet.core.errors import Rejected
 from tercet.core.raft.types import Entry, EntryKind
-from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.batcher import CALL
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.commands import CommandSender
 from tercet.net.client.rpc.errors import rpc_error
 

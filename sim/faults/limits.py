@@ -23,7 +23,7 @@ from ..cluster import Cluster
 from .operator import USER, SimOperator, Task, call_unary
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
 
 _POLL_SECONDS: Final = 0.05
 _RETRY_SECONDS: Final = 0.3

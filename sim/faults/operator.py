@@ -20,7 +20,7 @@ from tercet.core.rpc_errors import ROLE_EXISTS, USER_EXISTS, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.auth_pb2 import Permission
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.common.address import read_url
 from tercet.net.common.tasks import in_background
 from tercet.net.embed import embedded

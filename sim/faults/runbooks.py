@@ -26,7 +26,7 @@ from tercet.core.wire.snapshot_metadata import SNAPSHOT_MODE
 from tercet.net.client.client import Client
 from tercet.net.client.connect import connect
 from tercet.net.client.holding.lease import LeaseLost
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.errors import ClusterRestored
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.connections.dial import Dialer

@@ -29,7 +29,7 @@ from tercet.net.world import Connection, World
 from .operator import SimOperator, Task, with_login
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
 
 #: Knobs with which the few kilobytes of a simulated run reach the limits of ``net.common.response_memory``.
 SMALL_RESPONSE_MEMORY: Final[Mapping[str, int]] = MappingProxyType({

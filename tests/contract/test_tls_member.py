@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.tls.settings import ClientTls, TlsSettings

@@ -15,7 +15,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, Import
 from tercet.core.etcd.wal import read_log
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.config.data_directory import DataDirectory
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 from tercet.sim.checkers.convergence import ConvergenceChecker

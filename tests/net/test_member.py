@@ -13,7 +13,8 @@ import trio
 
 from tercet.core.errors import Corruption, OutcomeUnknown
 from tercet.core.trace import read_trace, verify
-from tercet.net.client.rpc import RequestTimedOut, RpcClient, Unreachable
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.config.command_line import parse
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member

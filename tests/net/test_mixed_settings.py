@@ -10,7 +10,8 @@ from tercet.core.errors import Corruption, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
-from tercet.net.client.rpc import Put, open_client
+from tercet.net.client.rpc.client import open_client
+from tercet.net.client.rpc.values import Put
 from tercet.sim.cluster import SIGNED_TOKENS, Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tercet.core.errors import TercetError
 from tercet.jepsen_like.campaign.plan import run_plan
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld

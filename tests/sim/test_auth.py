@@ -11,7 +11,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 

@@ -17,7 +17,7 @@ from tercet.core.errors import CannotApply
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.operator import call_unary

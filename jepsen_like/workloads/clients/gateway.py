@@ -17,7 +17,7 @@ from google.protobuf.json_format import MessageToJson
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.services import METHODS, Method
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.connector import Connector, DialSettings
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
 from tercet.net.connections.http_client import READ_BYTES, HttpExchange

@@ -12,8 +12,8 @@ from typing import Final
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.history.format import Comparison, Kv, Operation, Request, Response, Txn, View
-from tercet.net.client import rpc as net
 from tercet.net.client.rpc import values
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.values import read_get
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
@@ -23,7 +23,7 @@ _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 _SHORT_BYTES: Final = 100  # minimum size of an abbreviated value
 
 
-async def perform(client: net.RpcClient, operation: Operation) -> Response:
+async def perform(client: RpcClient, operation: Operation) -> Response:
     """Execute the call that an operation describes.
 
     Raises:
@@ -53,7 +53,7 @@ async def perform(client: net.RpcClient, operation: Operation) -> Response:
     raise ValueError(f"etcd has no operation {operation.f!r} with {operation.value!r}")
 
 
-async def _get(client: net.RpcClient, operation: Operation, view: View) -> net.GetResult:
+async def _get(client: RpcClient, operation: Operation, view: View) -> values.GetResult:
     """Read a range. The library's ``get`` has no filters by revision, so those need a raw request."""
     if view.min_mod or view.max_mod or view.min_create or view.max_create:
         message = _range(operation, view).request()
@@ -72,9 +72,9 @@ async def _get(client: net.RpcClient, operation: Operation, view: View) -> net.G
     )
 
 
-def _range(operation: Operation | Request, view: View) -> net.Get:
+def _range(operation: Operation | Request, view: View) -> values.Get:
     """Return the client library's form of a read, with all options of ``view``."""
-    return net.Get(
+    return values.Get(
         operation.key.encode(),
         operation.range_end.encode(),
         serializable=operation.serializable,
@@ -91,9 +91,9 @@ def _range(operation: Operation | Request, view: View) -> net.Get:
     )
 
 
-def _put(operation: Operation | Request, value: bytes) -> net.Put:
+def _put(operation: Operation | Request, value: bytes) -> values.Put:
     keep = operation.keep
-    return net.Put(
+    return values.Put(
         operation.key.encode(),
         value,
         operation.lease,
@@ -111,10 +111,10 @@ def _txn(txn: Txn) -> values.Txn:
     )
 
 
-def _compare(guard: Comparison) -> net.Compare:
+def _compare(guard: Comparison) -> values.Compare:
     operand = bytes_of(guard.operand) if isinstance(guard.operand, str) else guard.operand
     field = _FIELDS.get(guard.target, guard.target)
-    return net.Compare(field, guard.key.encode(), guard.relation, operand, guard.range_end.encode())
+    return values.Compare(field, guard.key.encode(), guard.relation, operand, guard.range_end.encode())
 
 
 def _request(request: Request) -> values.Operation:
@@ -124,7 +124,7 @@ def _request(request: Request) -> values.Operation:
         return _put(request, bytes_of(request.value))
     if request.f == "get":
         return _range(request, request.view or _DEFAULT_VIEW)
-    return net.Delete(request.key.encode(), request.range_end.encode(), request.prev_kv)
+    return values.Delete(request.key.encode(), request.range_end.encode(), request.prev_kv)
 
 
 def padded(name: str, size: int) -> str:
@@ -153,7 +153,7 @@ def _text_of(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def kv_of(kv: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
+def kv_of(kv: values.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
     """Convert a key to its history form."""
     return Kv(
         kv.key.decode("utf-8", "backslashreplace"),
@@ -168,11 +168,11 @@ def kv_of(kv: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
 def _to_history_response(result: values.Result) -> Response:
     """Convert a result. For a put or a deletion, ``kvs`` has the previous state of the keys."""
     revision = result.header.revision
-    if isinstance(result, net.PutResult):
+    if isinstance(result, values.PutResult):
         return Response(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
-    if isinstance(result, net.GetResult):
+    if isinstance(result, values.GetResult):
         return Response(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
-    if isinstance(result, net.DeleteResult):
+    if isinstance(result, values.DeleteResult):
         return Response(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
     return Response(
         revision, succeeded=result.succeeded, responses=tuple(map(_to_history_response, result.responses))

@@ -15,7 +15,8 @@ from typing import Final
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import Compacted, RpcClient
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import Compacted
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
 

@@ -48,7 +48,7 @@ from .call_text import describe_call, describe_response, request_that_raised
 from .mismatch import ModelEvent, describe_mismatch, describe_wrong_event
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
     from tercet.sim.run import ClientContext
 
 T = TypeVar("T")

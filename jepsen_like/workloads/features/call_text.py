@@ -15,7 +15,7 @@ from google.protobuf.text_format import MessageToString
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcRejected
 from tercet.net.client.client import Client
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.testbed.client_calls import format_call, format_value
 

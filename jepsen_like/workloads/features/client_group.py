@@ -18,8 +18,10 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.holding.severity import is_transient
-from tercet.net.client.rpc import Compacted, KeepaliveParams, RpcClient
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.connection import KeepaliveParams
 from tercet.net.client.rpc.connector import Connector, DialSettings
+from tercet.net.client.rpc.errors import Compacted
 from tercet.net.world import World
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final, TypeVar
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import Get, RpcClient
-from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.values import Get, GetResult
 from tercet.sim.faults.operator import LOGIN
 
 from ..workload import feature_workload

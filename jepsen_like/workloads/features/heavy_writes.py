@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from tercet.net.client.rpc import Compare, Put
+from tercet.net.client.rpc.values import Compare, Put
 
 from ..workload import feature_workload
 from .base import FeatureClient

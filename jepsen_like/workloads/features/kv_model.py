@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.net.client.rpc import Compacted, WatchCancelled
+from tercet.net.client.rpc.errors import Compacted, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult, KeyValue
 from tercet.sim.common.objects import Component, ObjectId

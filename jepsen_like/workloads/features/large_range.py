@@ -21,10 +21,11 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Compacted, Delete, Get, Put, RpcClient, WatchCancelled
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import Compacted, WatchCancelled
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
-from tercet.net.client.rpc.values import GetResult, KeyValue, read_get
+from tercet.net.client.rpc.values import Delete, Get, GetResult, KeyValue, Put, read_get
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
 

@@ -15,9 +15,8 @@ import msgspec
 
 from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Compare, Delete, Event, Get, Put
 from tercet.net.client.rpc.lease import KeepAlive
-from tercet.net.client.rpc.values import PutResult
+from tercet.net.client.rpc.values import Compare, Delete, Event, Get, Put, PutResult
 from tercet.sim.common.objects import ObjectId
 
 from ..workload import feature_workload

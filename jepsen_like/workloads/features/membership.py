@@ -16,7 +16,7 @@ import msgspec
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.net.client.client import Client, rpc_client_of
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.values import Member
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.common.objects import Component, ObjectId
 from tercet.sim.faults.operator import LOGIN
 

@@ -12,7 +12,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.values import KeyValue
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import RpcClient
+    from tercet.net.client.rpc.client import RpcClient
 
 _PATH: Final = "/etcdserverpb.Maintenance/Snapshot"
 _HASH_BYTES: Final = 32

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import Get, RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.rpc.values import Get, GetResult
 from tercet.sim.faults.operator import LOGIN
 
 from ..workload import feature_workload

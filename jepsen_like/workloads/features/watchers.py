@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.client.rpc import Compacted, Compare, Delete, Event, Get, Put, WatchCancelled
+from tercet.net.client.rpc.errors import Compacted, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.rpc.values import GetResult, Operation
+from tercet.net.client.rpc.values import Compare, Delete, Event, Get, GetResult, Operation, Put
 from tercet.net.client.rpc.watch import Watch
 from tercet.sim.common.objects import ObjectId
 

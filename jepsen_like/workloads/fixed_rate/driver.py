@@ -18,8 +18,8 @@ from tercet.jepsen_like.history.load import (
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.machines.subscription import EVENTS
-from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.embed.in_process import StreamingCall, UnaryCall
 from tercet.sim.faults.operator import LOGIN
 

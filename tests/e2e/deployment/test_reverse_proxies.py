@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import KeepaliveParams
 from tercet.net.real.client_world import client_world
 from tercet.net.tls.settings import ClientTls

@@ -19,7 +19,7 @@ from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.peer import MAGIC, HelloAck, Pong, encode
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.server.gateway.gateway import ROUTES
 
 from tests.support.e2e.processes import HOST, Cluster, Member, environment

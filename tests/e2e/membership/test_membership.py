@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 from tercet.net.server.services.write_queue import BACKLOG_BYTES
 

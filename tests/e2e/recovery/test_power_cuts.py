@@ -19,7 +19,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.real.processes import ProcessCluster
 from tercet.jepsen_like.real.volatile_disk import VolatileDisk
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.real.disk import RealDisk
 
 from tests.support.e2e.power_cuts import MARKS, disk, power_cuts

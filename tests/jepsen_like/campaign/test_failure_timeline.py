@@ -20,7 +20,7 @@ from tercet.jepsen_like.campaign.store import describe_run, load_run, save_run
 from tercet.jepsen_like.history.format import Kv, Operation, Response
 from tercet.jepsen_like.history.timeline import describe
 from tercet.jepsen_like.real.key_diff import differing_keys
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.server.machines.queries import Queries
 from tercet.net.world import CURRENT_WORLD
 from tercet.reports.run.report import render_report

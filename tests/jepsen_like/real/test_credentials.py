@@ -20,7 +20,7 @@ from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.history.format import Operation
 from tercet.jepsen_like.real import external_cluster
 from tercet.jepsen_like.real.processes import ProcessCluster
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.tls.settings import ClientTls
 from tercet.sim.faults.operator import call_unary

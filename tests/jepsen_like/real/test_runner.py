@@ -32,7 +32,7 @@ from tercet.jepsen_like.real.shrink import shrink_on_processes
 from tercet.jepsen_like.real.world import Members, Processes
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
 from tercet.jepsen_like.workloads.registry import WORKLOADS
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.config.command_line import parse
 from tercet.reports.run.report import write_report
 from tercet.sim.common.violation import Checker, Violation

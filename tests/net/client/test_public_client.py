@@ -11,8 +11,8 @@ import trio
 import tercet
 from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import GrpcChannel
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.world import CURRENT_WORLD, World
 from tercet.sim.cluster import SIGNED_TOKENS

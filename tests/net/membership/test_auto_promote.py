@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN
 from tercet.sim.world.link import Link

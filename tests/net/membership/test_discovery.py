@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.connections.dial import Dialer
 from tercet.net.membership.discovery_srv import DiscoveryFailed
 from tercet.net.membership.discovery_v2 import V2Discovery

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from tercet.net.client.rpc import Compacted
+from tercet.net.client.rpc.errors import Compacted
 from tercet.net.membership.discovery_base import DiscoveryState
 from tercet.net.membership.discovery_v3 import V3Discovery
 from tercet.net.world import World

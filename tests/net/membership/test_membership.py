@@ -15,7 +15,7 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.raw_watch import RawWatch
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.membership.bootstrap import plan_first_start
 from tercet.net.replica.replica import Replica

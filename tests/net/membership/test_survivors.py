@@ -8,7 +8,7 @@ import pytest
 
 from tercet.core.members import MemberCommand, conditional_change
 from tercet.net.client.connect import connect
-from tercet.net.client.rpc import RequestTimedOut
+from tercet.net.client.rpc.errors import RequestTimedOut
 from tercet.net.connections.dial import Dialer
 from tercet.net.membership.survivors import RecoveryRejected, open_survivors
 from tercet.net.world import World

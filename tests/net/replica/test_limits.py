@@ -13,7 +13,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.common.wakeup import Waker
 from tercet.net.replica.inbox import Inbox
 from tercet.sim.cluster import Cluster

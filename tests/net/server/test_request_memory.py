@@ -21,8 +21,9 @@ from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Put, RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.framing import ClientFraming
+from tercet.net.client.rpc.values import Put
 from tercet.net.common import request_memory
 from tercet.net.common.request_memory import RequestAccount, RequestMemory, Upload
 from tercet.net.common.response_memory import STALL_SECONDS

@@ -15,7 +15,8 @@ from tercet.core.wire.http2.frames import window_frame
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.raw_watch import RawWatch
-from tercet.net.client.rpc import Get, Put, open_client
+from tercet.net.client.rpc.client import open_client
+from tercet.net.client.rpc.values import Get, Put
 from tercet.net.common import response_memory
 from tercet.net.common.response_memory import Account, ResponseMemory
 from tercet.net.server import read_scheduler

@@ -12,7 +12,7 @@ import tercet
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2, rpc_pb2
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.connections import connection_limits
 from tercet.net.server.services import machine_export, snapshots
 from tercet.net.statemachine.classes.definition import definition_of

@@ -14,7 +14,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.client.machines.calls import call_machine
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.common.cluster_health import State
 from tercet.net.replica.verdict import Problem

@@ -11,7 +11,7 @@ import tercet
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import ReportsRequest, ReportsResponse
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.common.cluster_health import assess
 from tercet.net.storage.alarm_monitor import POLL_SECONDS
 from tercet.sim.cluster import Cluster

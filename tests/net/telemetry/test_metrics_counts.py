@@ -16,7 +16,7 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.config.member_config import MemberConfig
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world

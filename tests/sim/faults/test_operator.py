@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.membership.lifecycle import running
 from tercet.net.server.grpc.streams import GrpcUnaryTask
 from tercet.net.world import World

@@ -14,7 +14,7 @@ from tercet.core.raft.types import Entry, HardState
 from tercet.core.wire.peer import Purpose
 from tercet.jepsen_like.campaign.choices import OPENING_RUNS
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, require_valid_plan, run_plan
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.cluster_connector import ClusterConnector
 from tercet.net.client.rpc.connector import Connector
 from tercet.net.client.rpc.lease import KeepAlive

@@ -18,7 +18,7 @@ from tercet.core.rpc_errors import STOPPED
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.campaign.plan import run_plan, timeline_of
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.replica.read_index import ReadIndexQueue
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import Component, ObjectId

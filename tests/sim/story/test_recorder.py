@@ -12,7 +12,7 @@ import pytest
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.machines_pb2 import CallRequest, Session
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.sim.checkers import restart
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import ObjectId

@@ -14,7 +14,7 @@ import trio
 
 import tercet
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.replica.loop import RaftLoop
 from tercet.net.replica.requests import Requests
 from tercet.sim.testbed.world import SimulatedWorld

@@ -16,7 +16,7 @@ from tercet.jepsen_like.real.processes import ProcessCluster
 from tercet.jepsen_like.workloads.kv import KvClient, Requests
 from tercet.jepsen_like.workloads.registry import WorkloadRun
 from tercet.jepsen_like.workloads.workload import Workload
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 
 __all__ = ["Load", "Report"]
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.world.world import SimWorld

@@ -16,7 +16,7 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
 from .h2load import LoadFailed

@@ -20,7 +20,7 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import Put
 from tercet.net.common.exception_groups import only_leaf

@@ -9,8 +9,8 @@ from typing import Final
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
 from .h2load import LoadFailed

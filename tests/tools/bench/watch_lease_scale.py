@@ -16,8 +16,8 @@ from pathlib import Path
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.real.world import real_world
 

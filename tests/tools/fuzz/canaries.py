@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 
 from .grpc_requests import PREFIX
 from .seed_corpus import ANONYMOUS, FuzzIdentity, FuzzTarget

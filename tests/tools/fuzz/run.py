@@ -23,7 +23,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.remote import packets
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 

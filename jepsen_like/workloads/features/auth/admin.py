@@ -10,7 +10,7 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.workloads.clients.gateway import via_gateway
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.sim.common.objects import ObjectId
 

@@ -15,7 +15,9 @@ from typing import Any, Final, NamedTuple
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Compare, Delete, Get, Put, RpcClient, WatchCancelled
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import WatchCancelled
+from tercet.net.client.rpc.values import Compare, Delete, Get, Put
 from tercet.net.client.rpc.values import Operation as Step
 from tercet.sim.common.objects import ObjectId
 

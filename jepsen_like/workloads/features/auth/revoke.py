@@ -14,8 +14,8 @@ from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
 from tercet.net.client.rpc.watch import PATH as WATCH_PATH
 from tercet.sim.common.objects import ObjectId

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import Get
+from tercet.net.client.rpc.values import Get
 from tercet.sim.common.objects import ObjectId
 
 from ...workload import feature_workload

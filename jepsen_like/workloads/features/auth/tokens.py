@@ -17,7 +17,8 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto.rpc_pb2 import AuthStatusRequest
-from tercet.net.client.rpc import Compacted, RpcClient, WatchCancelled
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import Compacted, WatchCancelled
 from tercet.net.client.rpc.retry import wants_token
 from tercet.sim.cluster import SIGNED_TOKENS
 from tercet.sim.common.objects import ObjectId

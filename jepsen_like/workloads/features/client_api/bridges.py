@@ -18,7 +18,7 @@ from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import bridge_to_asyncio
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.mutex import NotAcquired
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.common.tasks import in_background
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN

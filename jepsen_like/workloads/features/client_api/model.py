@@ -11,9 +11,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from tercet.core.errors import Rejected, TercetError
-from tercet.net.client.rpc import Delete, Put
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.rpc.values import KeyValue
+from tercet.net.client.rpc.values import Delete, KeyValue, Put
 from tercet.sim.common.objects import ObjectId
 
 from ...clients.faulty_proxy import BEFORE_REQUEST, CallFault

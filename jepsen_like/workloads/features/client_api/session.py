@@ -16,7 +16,9 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import DatabaseFull, RpcError
 from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
-from tercet.net.client.rpc import ConnectionLost, KeepaliveParams, NotProcessed, Unreachable, open_client
+from tercet.net.client.rpc.client import open_client
+from tercet.net.client.rpc.connection import KeepaliveParams
+from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, Unreachable
 from tercet.net.client.rpc.values import KeyValue
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN

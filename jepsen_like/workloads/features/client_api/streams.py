@@ -19,7 +19,8 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto.rpc_pb2 import ResponseHeader
 from tercet.net.client.keys.values import Event
 from tercet.net.client.keys.watch import next_revision_of
-from tercet.net.client.rpc import ClusterRestored, Compacted, KeepaliveParams, Unreachable, WatchCancelled
+from tercet.net.client.rpc.connection import KeepaliveParams
+from tercet.net.client.rpc.errors import ClusterRestored, Compacted, Unreachable, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common.tasks import in_background
 from tercet.sim.common.objects import ObjectId

@@ -27,7 +27,7 @@ from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost, open_lease
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.recipes.election import LeaderHandle
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
 

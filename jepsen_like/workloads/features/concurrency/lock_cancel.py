@@ -14,7 +14,7 @@ import trio
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.net.client.client import Client
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
 from ..base import FeatureClient

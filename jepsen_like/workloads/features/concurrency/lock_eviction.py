@@ -18,7 +18,7 @@ from tercet.net.client.client import Client
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.holding.lease import LeaseLost
 from tercet.net.client.recipes.contenders import enqueue_contender
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN
 

@@ -18,7 +18,7 @@ import trio
 
 from tercet.net.client.recipes.spread.runner import LOGGER
 from tercet.net.client.recipes.spread.view import Placement, Spread, View
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import LOGIN

@@ -16,7 +16,7 @@ from tercet.net.client.holding.conflict import Conflict
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.recipes.spread.claim import Run
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.rows.table import Table

@@ -15,7 +15,7 @@ import trio
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.net.client.holding.attempt import Attempt
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 
 from ..base import OpenClient
 from ..client_group import ClientGroup

@@ -20,7 +20,7 @@ import trio
 from tercet.core.errors import TercetError, Unavailable
 from tercet.net.client.mirror.mirror import Mirror
 from tercet.net.client.mirror.state import TableState
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.net.statemachine.rows.table import Table

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.connect import connect
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import ObjectId

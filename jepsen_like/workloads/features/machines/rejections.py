@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tercet.core.rpc_errors import AUTH_FAILED, PERMISSION_DENIED
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto import rpc_pb2 as etcd
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.common.objects import ObjectId
 from tercet.sim.faults.operator import call_unary
 

@@ -17,7 +17,7 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto.rpc_pb2 import AuthStatusRequest
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED
 from tercet.sim.faults.operator import call_unary

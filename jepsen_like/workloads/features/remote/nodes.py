@@ -16,7 +16,7 @@ from tercet.net.client.cluster.leadership import LeadershipSource
 from tercet.net.client.holding.handle import LockHandle
 from tercet.net.client.recipes.spread.runner import LOGGER as SPREAD_LOGGER
 from tercet.net.client.remote.driver import LOGGER as REMOTE_LOGGER
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.common.objects import ObjectId
 

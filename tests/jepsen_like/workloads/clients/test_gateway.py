@@ -4,7 +4,7 @@ import pytest
 
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.jepsen_like.workloads.clients.gateway import GatewayClient
-from tercet.net.client.rpc import ClusterRestored
+from tercet.net.client.rpc.errors import ClusterRestored
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 

@@ -52,8 +52,9 @@ from tercet.net.client.recipes.backlog import Backlog
 from tercet.net.client.recipes.election import LeaderHandle
 from tercet.net.client.recipes.mutex import WaitQueue
 from tercet.net.client.recipes.registry import Registration
-from tercet.net.client.rpc import Compare, RpcClient, batcher, watch
-from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.rpc import batcher, watch
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.values import Compare, GetResult
 from tercet.net.replica.read_index import Done, ReadIndexQueue
 from tercet.net.replica.startup_gate import StartupGate
 from tercet.net.server.services.caller import Caller

@@ -15,7 +15,7 @@ from tercet.jepsen_like.workloads.features.base import Anomaly, FeatureClient
 from tercet.jepsen_like.workloads.features.machines import retries
 from tercet.jepsen_like.workloads.features.machines.requests import auth_status
 from tercet.jepsen_like.workloads.recorder import Recorder
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.statemachine.calls import idempotency, sessions
 from tercet.net.statemachine.classes.definition import definition_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import tercet
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import World
 

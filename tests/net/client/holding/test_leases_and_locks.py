@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.world import World
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

@@ -10,7 +10,7 @@ import trio
 
 import tercet
 from tercet.net.client.holding import ownership
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.watch import Watch
 
 from tests.support.net.client.world import ClusterEnv, with_cluster

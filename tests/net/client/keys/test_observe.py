@@ -15,7 +15,7 @@ from tercet.core.rpc_errors import (
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.keys.local_copy import DerivedCopy, DictCopy
 from tercet.net.client.keys.observe import CATCH_UP_SECONDS, IDLE_SECONDS, Observer
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.encoding import decode, prefix_span
 from tercet.net.client.rpc.errors import (
     Unreachable,

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from tercet.net.client.keys.retry_queue import EXCLUSIVE_SECONDS, RetryQueue, RetryQueues
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.world import World
 
 from tests.support.net.client.proxy import (

@@ -15,7 +15,7 @@ import tercet
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.net.client.keys.transaction import ATTEMPTS_MAX
-from tercet.net.client.rpc import Put
+from tercet.net.client.rpc.values import Put
 
 from tests.support.net.client.proxy import (
     Proxy,

@@ -9,7 +9,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
 

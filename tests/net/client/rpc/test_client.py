@@ -12,23 +12,13 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.rpc_errors import DatabaseFull, RpcError, RpcRejected, RpcUnavailable, RpcUnknown
 from tercet.core.wire.proto import lock_pb2
-from tercet.net.client.rpc import (
-    Compacted,
-    Compare,
-    Delete,
-    Get,
-    KeepAlive,
-    Put,
-    RpcClient,
-    Txn,
-    Unreachable,
-    WatchBatch,
-    open_client,
-    prefix_end,
-)
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import KeepaliveParams
-from tercet.net.client.rpc.errors import rpc_error
+from tercet.net.client.rpc.errors import Compacted, Unreachable, rpc_error
 from tercet.net.client.rpc.framing import STREAM_WINDOW
+from tercet.net.client.rpc.lease import KeepAlive
+from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import Compare, Delete, Get, Put, Txn, WatchBatch
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld

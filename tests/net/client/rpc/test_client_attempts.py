@@ -27,7 +27,7 @@ from tercet.core.rpc_errors import (
     Status,
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.client.rpc.connection import KeepaliveParams
 from tercet.net.client.rpc.errors import (
     NotProcessed,

@@ -22,14 +22,14 @@ from tercet.core.rpc_errors import (
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import IncarnationResponse
-from tercet.net.client.rpc import KeepAlive, RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import (
     ClusterMismatch,
     ClusterRestored,
     Unreachable,
 )
 from tercet.net.client.rpc.identity import ClusterIdentity
-from tercet.net.client.rpc.lease import RENEWAL_SECONDS_MAX
+from tercet.net.client.rpc.lease import RENEWAL_SECONDS_MAX, KeepAlive
 
 from tests.support.net.client.proxy import (
     Fault,

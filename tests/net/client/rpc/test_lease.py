@@ -18,14 +18,14 @@ from tercet.core.rpc_errors import (
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import IncarnationResponse
-from tercet.net.client.rpc import KeepAlive, RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.errors import (
     ConnectionLost,
     NotProcessed,
     RequestTimedOut,
 )
 from tercet.net.client.rpc.identity import ClusterIdentity
-from tercet.net.client.rpc.lease import RENEWAL_SECONDS_MAX, TRUSTED_FRACTION
+from tercet.net.client.rpc.lease import RENEWAL_SECONDS_MAX, TRUSTED_FRACTION, KeepAlive
 from tercet.net.client.rpc.retry import LEARNERS_MAX
 from tercet.net.real.client_world import client_world
 

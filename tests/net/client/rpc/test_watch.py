@@ -19,7 +19,6 @@ from tercet.core.rpc_errors import (
     RpcError,
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Put
 from tercet.net.client.rpc.errors import (
     ClusterRestored,
     Compacted,
@@ -27,6 +26,7 @@ from tercet.net.client.rpc.errors import (
     Unreachable,
     WatchCancelled,
 )
+from tercet.net.client.rpc.values import Put
 from tercet.net.client.rpc.watch import PROGRESS_SECONDS, Watch, orders_requested_progress
 
 from tests.support.net.client.proxy import (

@@ -8,7 +8,7 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.client import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 

@@ -17,7 +17,7 @@ import tercet
 from tercet.core.rpc_errors import TIMEOUT
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.client.client import rpc_client_of
-from tercet.net.client.rpc import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.client.rpc.errors import NotProcessed
 from tercet.net.client.rpc.values import Put
 from tercet.net.statemachine.classes.definition import definition_of

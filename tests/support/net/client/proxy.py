@@ -24,8 +24,8 @@ from tercet.core.wire.grpc import parse_timeout
 from tercet.core.wire.http2 import frames
 from tercet.core.wire.http2.frames import FRAME, ErrorCode, Flag, FrameType, Setting
 from tercet.core.wire.http2.hpack import HeaderDecoder, encode_plain
-from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import Call, GrpcChannel
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.response import framed
 from tercet.net.world import Network, ReceiveLoop, World
 from tercet.sim.simulation import Simulation

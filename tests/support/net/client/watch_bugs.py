@@ -12,8 +12,8 @@ from typing import Any
 
 from tercet.jepsen_like.mutations.mutation import Mutation, replaced
 from tercet.net.client.keys.observe import Observer
-from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call, GrpcChannel
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.watch import Watch
 
 _watch = RpcClient.watch

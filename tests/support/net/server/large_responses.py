@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.statemachine.classes.definition import definition_of
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from tercet.net.client.rpc import RequestTimedOut
+from tercet.net.client.rpc.errors import RequestTimedOut
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.context import cut
 from tercet.sim.simulation import Simulation
