@@ -289,7 +289,7 @@ def test_consumer_that_has_lost_its_turn_gets_no_received_event(interface: str) 
             await step(sales)
             subscription = on_trio(sales)
             with pytest.MonkeyPatch.context() as patch:  # the handle shows a loss before the block ends
-                patch.setattr(subscription._held.lease, "_ended", True)
+                patch.setattr(subscription._held.lease, "has_ended", True)
                 with pytest.raises(tercet.LeaseLost):
                     await step(sales)
             assert sales.position == 1

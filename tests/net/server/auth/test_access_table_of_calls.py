@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, make_dataclass
 from typing import Any
 
@@ -239,11 +239,12 @@ def test_member_passes_no_call_to_a_callee_that_has_lost_a_permission(
 ) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.allow(*PERMISSIONS)
-        async with cluster.connect() as db, open_calls(db, cluster.root):
-            await cluster.revoke(lost)
-            await trio.sleep(1.5)
-            with pytest.raises(tercet.Unavailable, match="needs read and write permission on tercet/serve/"):
-                await cluster.root.at("w").call(Worker.work, 0)
+        with pytest.raises(tercet.LeaseLost, match="could not confirm") if lost == "list" else nullcontext():
+            async with cluster.connect() as db, open_calls(db, cluster.root):
+                await cluster.revoke(lost)
+                await trio.sleep(1.5)
+                with pytest.raises(tercet.Unavailable, match="read and write permission on tercet/serve/"):
+                    await cluster.root.at("w").call(Worker.work, 0)
 
     with_auth(certificates, test)
 
