@@ -312,7 +312,7 @@ class Callee(Circuit):
         if unencoded is None and self._fits(size):
             self._send_now(frame, size)
             return
-        if size > _SHARED_VALUE_BYTES_MIN and type(frame.value) is bytes and not self.has_room():
+        if len(frame.value) > _SHARED_VALUE_BYTES_MIN and type(frame.value) is bytes and not self.has_room():
             frame.value = self._shared.excess_values.setdefault(frame.value, frame.value)
         queued = Queued(frame, task, size, unencoded)
         if task.number not in self._unsent:

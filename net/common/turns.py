@@ -42,12 +42,13 @@ _WOKEN_MAX: Final = 256
 class Party:
     """The tasks that share one place in the turns."""
 
-    __slots__ = ("line", "step_seconds", "used_seconds")
+    __slots__ = ("hurried", "line", "step_seconds", "used_seconds")
 
     def __init__(self) -> None:
         self.line: OrderedDict[Place, None] = OrderedDict()
         self.used_seconds = 0.0  # only the differences between the waiting parties matter
         self.step_seconds = _FIRST_ESTIMATE_SECONDS  # an estimate for its next step
+        self.hurried: Party | None = None  # that of its tasks after ``Turns.hurry``
 
 
 class Place:
@@ -64,11 +65,6 @@ class Place:
         self.party = party
         self.waiter: Any = None
         self.cancellation: BaseException | None = None
-
-    def move_to_front(self) -> None:
-        """Let the task be the next of its party, if it waits."""
-        if self in self.party.line:
-            self.party.line.move_to_end(self, last=False)
 
 
 class Waits(Protocol):
@@ -135,12 +131,24 @@ class Turns:
         return self._scheduler is not None
 
     def pace(self, coroutine: Coroutine[Any, Any, T], place: Place) -> Awaitable[T]:
-        """Return an awaitable that runs each step of ``coroutine`` in a turn. Do not pace its caller too."""
+        """Return an awaitable that runs each step of ``coroutine`` in a turn. Do not pace its caller too.
+
+        On Trio, the coroutine's function needs ``disable_ki_protection``, or no step could be interrupted.
+        """
         return _Paced(coroutine, self._run_steps(coroutine, place))
 
+    def hurry(self, place: Place) -> None:
+        """Let no further step of a task wait behind the other tasks of its party. Call this at most once."""
+        party = place.party
+        is_waiting = place in party.line
+        self._leave(place)
+        place.party = party.hurried = party.hurried or Party()
+        if is_waiting:
+            self._join(place)
+
+    @enable_ki_protection
     def _run_steps(self, coroutine: Coroutine[Any, Any, T], place: Place) -> Generator[Any, Any, T]:
         now = self._now
-        party = place.party
         value: Any = None
         error: BaseException | None = None
         try:
@@ -157,7 +165,7 @@ class Turns:
                     return result
                 finally:
                     error = None
-                    self._charge(party, started_at)
+                    self._charge(place.party, started_at)
                 try:
                     value = yield request
                 except GeneratorExit:
@@ -194,7 +202,7 @@ class Turns:
                     if place is self._first or not self._is_spent():
                         return
                     self._join(place)
-                    place.move_to_front()
+                    place.party.line.move_to_end(place, last=False)
         finally:
             self._leave(place)
             self._pass_on_scheduling(place)
@@ -306,6 +314,7 @@ class _Paced(Generic[T]):
     def __await__(self) -> Generator[Any, Any, T]:
         return self  # type: ignore[return-value]
 
+    @enable_ki_protection
     def __next__(self) -> Any:
         return self.send(None)
 

@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from trio.lowlevel import disable_ki_protection
+
 from ...common.task_events import CURRENT_TASK
 from ...common.turns import Party, Place, Turns
 from ...values import hints
@@ -61,6 +63,7 @@ def pace_task(
     """Let all calls of a result of ``bind_task`` share one party in the turns of their loop."""
     party = Party()
 
+    @disable_ki_protection
     async def begin(arguments: tuple[object, ...]) -> Any:
         await check_cancelled()  # it may have lost its key or its job while it waited for this turn
         return await bound(*arguments)

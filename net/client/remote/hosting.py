@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from trio.lowlevel import disable_ki_protection
 
 from tercet.core.remote.callee import Task
 from tercet.core.remote.circuit import Waitable
@@ -179,7 +180,7 @@ class MethodRunner:
             self._end(task, instance, Outcome.ABSENT, b"")
         elif task in self._running:
             instance, place = self._running[task]
-            place.move_to_front()
+            self._loop.turns.hurry(place)  # its caller waits for its end only for a while
             # A generator that waits for its reader is woken anyway, and must then get the cancellation.
             if is_one_of_many and instance.is_open and not task.waiters:
                 self._postponed.append(task)
@@ -223,6 +224,7 @@ class MethodRunner:
                 outcome = Outcome.INTERRUPTED if task.has_begun else Outcome.ABSENT
             self._end(task, instance, outcome, value)
 
+    @disable_ki_protection
     async def _begin_and_call(self, task: Task, instance: Instance) -> tuple[Outcome, bytes | Unencoded]:
         """Wait for room, and then run the method, unless its instance or its caller has gone."""
         circuit = task.circuit

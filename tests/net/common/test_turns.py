@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any
 
 import anyio
@@ -13,6 +14,8 @@ import trio
 from tercet.net.client.bridges.asyncio_turns import asyncio_turns
 from tercet.net.common.turns import Party, Place, trio_turns
 from tercet.net.common.work_budget import SLICE_SECONDS
+
+NAME = ContextVar[int]("name")
 
 
 class Loop:
@@ -123,7 +126,7 @@ async def test_long_steps_get_the_time_that_short_ones_leave_unused(loop: Loop) 
 
 
 @on_loops
-async def test_task_can_be_moved_to_the_front_of_its_line(loop: Loop) -> None:
+async def test_task_that_is_hurried_in_line_passes_its_party(loop: Loop) -> None:
     party = Party()
     urgent = Place(party)
     async with anyio.create_task_group() as group:
@@ -132,7 +135,7 @@ async def test_task_can_be_moved_to_the_front_of_its_line(loop: Loop) -> None:
         await loop.until(lambda: loop.order)
         group.start_soon(loop.paced, urgent, loop.compute, "urgent", 0.0)
         await loop.until(lambda: urgent in party.line)
-        urgent.move_to_front()
+        loop.turns.hurry(urgent)
     assert loop.order.index("urgent") <= 3
 
 
@@ -191,3 +194,60 @@ def test_asyncio_tasks_that_are_cancelled_again_and_again_do_not_stop_the_line()
         assert (loop.order, loop.turns.is_contended) == (["step"], False)
 
     asyncio.run(main())
+
+
+@on_loops
+async def test_threads_children_timeouts_and_context_work_between_turns(loop: Loop) -> None:
+    async def read_name() -> int:
+        await anyio.sleep(0.001)
+        return NAME.get()
+
+    async def use_all(name: int) -> None:
+        NAME.set(name)
+        loop.seconds += SLICE_SECONDS
+        assert await anyio.to_thread.run_sync(anyio.from_thread.run, read_name) == name
+        loop.seconds += SLICE_SECONDS
+        with anyio.move_on_after(0.001) as timeout:
+            async with anyio.create_task_group() as children:
+                children.start_soon(anyio.sleep_forever)
+        await loop.compute((NAME.get(), timeout.cancelled_caught), SLICE_SECONDS)
+
+    party = Party()
+    async with anyio.create_task_group() as group:
+        for name in range(5):
+            group.start_soon(loop.paced, party, use_all, name)
+    assert set(loop.order) == {(name, True) for name in range(5)}
+
+
+def test_line_moves_on_when_its_scheduler_is_closed() -> None:
+    async def main() -> None:
+        loop = Loop("asyncio")
+        party = Party()
+        await loop.paced(party, loop.compute, "first", 0.02)
+        scheduler = loop.paced(party, loop.compute, "closed", 0.02)
+        scheduler.send(None)
+        last = asyncio.create_task(loop.paced(party, loop.compute, "last", 0.02))
+        await loop.until(lambda: len(party.line) == 2)
+        scheduler.close()
+        await asyncio.wait_for(last, 60)
+        assert (loop.order, loop.turns.is_contended) == (["first", "last"], False)
+
+    asyncio.run(main())
+
+
+def test_keyboard_interrupt_cannot_strike_between_a_step_and_its_wait() -> None:
+    """It would close the coroutine, whose cleanup could then not wait."""
+    protections = []
+
+    class WatchedLoop(Loop):
+        def monotonic(self) -> float:
+            protections.append(trio.lowlevel.currently_ki_protected())
+            return self.seconds
+
+    async def main() -> None:
+        loop = WatchedLoop("trio")
+        protections.clear()
+        await loop.paced(Party(), trio.sleep, 0)
+
+    trio.run(main)
+    assert set(protections) == {True}

@@ -109,3 +109,11 @@ def test_task_that_is_cancelled_before_its_first_turn_does_not_start() -> None:
 
     trio.run(main)
     assert started == [True]
+
+
+def test_keyboard_interrupt_can_strike_in_a_task() -> None:
+    async def is_protected() -> bool:
+        return trio.lowlevel.currently_ki_protected()
+
+    paced = pace_task(is_protected, partial(trio_turns, RealClock()), trio.lowlevel.checkpoint_if_cancelled)
+    assert trio.run(paced) is False

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
+import trio
 
 import tercet
 from tercet.core.remote.callee import UNSENT_BYTES_MAX
@@ -266,6 +267,7 @@ async def test_results_without_room_are_not_copied_and_do_not_change(
         vars(shelf).get("first", []).clear()
         assert 0 < held_bytes(site.callee._loop_endpoint().driver) < 400_000
         assert [await job.wait() for job in jobs] == expected
+        assert not site.callee._loop_endpoint().driver.endpoint.shared.excess_values
 
 
 @on_site(*LIBRARIES)
@@ -285,3 +287,49 @@ async def test_call_that_waits_for_room_can_be_cancelled_and_never_starts(
         assert (instance.steps, first.has_ended) == (1, False)
         assert len(await first.wait()) == len(await third.wait()) == 500_000
         assert instance.steps == 2
+
+
+class Sleeper:
+    state = "new"
+    steps = 0
+
+    @tercet.remote
+    async def compute(self) -> None:
+        time.sleep(0.1)  # noqa: ASYNC251
+        self.steps += 1
+
+    @tercet.remote
+    async def sleep_and_clean_up(self) -> None:
+        self.state = "sleeping"
+        try:
+            await sleep(FOREVER)
+        finally:
+            await sleep(0.01)
+            self.state = "ended"
+
+
+@on_site("asyncio")
+async def test_cancelled_method_does_not_wait_behind_the_flood_of_its_caller(site: Site) -> None:
+    instance = Sleeper()
+    async with site.callee.serve(instance, "key"):
+        sleeping = site.start(site.caller.at("key").call, Sleeper.sleep_and_clean_up)
+        await until(lambda: instance.state == "sleeping")
+        for _ in range(80):  # they take longer than a caller waits for a cancelled task
+            site.start(site.caller.at("key").call, Sleeper.compute)
+        await until(lambda: instance.steps >= 5)
+        sleeping.cancel()
+        await sleeping.wait()
+        assert instance.state == "ended"
+        assert instance.steps < 20
+
+
+class Interruptible:
+    @tercet.remote
+    async def is_protected(self) -> bool:
+        return trio.lowlevel.currently_ki_protected()
+
+
+@on_site("trio")
+async def test_keyboard_interrupt_can_strike_in_a_method(site: Site) -> None:
+    async with site.callee.serve(Interruptible(), "key"):
+        assert await site.caller.at("key").call(Interruptible.is_protected) is False
