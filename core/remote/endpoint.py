@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from .callee import SILENT_CALLER, Callee, Task
 from .caller import Call, Caller
@@ -41,6 +41,9 @@ from .packets import (
     packet,
 )
 from .shortcuts import SHORTCUT_CALLS, Shortcuts
+
+_KINDS_FOR_CALLERS: Final = frozenset({TO_CALLER, RESET, RETIRE, ACCEPT})
+_KINDS_FOR_CALLEES: Final = frozenset({TO_CALLEE, HANG_UP, REDACT})
 
 
 @dataclass(frozen=True)
@@ -252,11 +255,11 @@ class Endpoint:
             _, kind, circuit_id = HEADER.unpack_from(received)
             if kind == RETIRE and circuit_id in self._callees:
                 self._callees[circuit_id].is_retired = True
-            elif kind in (TO_CALLER, RESET, RETIRE, ACCEPT):
+            elif kind in _KINDS_FOR_CALLERS:
                 caller = self._callers.get(circuit_id)
                 if caller is not None and caller.link is link:
                     self._to_caller(caller, kind, received, now)
-            elif kind in (TO_CALLEE, HANG_UP, REDACT):
+            elif kind in _KINDS_FOR_CALLEES:
                 callee = self._callees.get(circuit_id)
                 if callee is not None and callee.link is link:
                     self._to_callee(callee, kind, received, now)

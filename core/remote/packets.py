@@ -186,6 +186,8 @@ class Link:
                 return []
             data = b"".join(self._pieces)
             self._pieces.clear()
+        if HEADER_BYTES <= len(data) <= self.packet_bytes_max and HEADER.unpack_from(data)[0] == len(data):
+            return [data]  # the usual case
         packets = []
         start = 0
         while rest := len(data) - start:
