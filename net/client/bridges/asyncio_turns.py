@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Generator
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tercet.net.common.turns import Place, Turns
@@ -17,9 +17,18 @@ _TURNS: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Turns]()
 class _Turn(UncancellableFuture):
     """What a task awaits while the result of its own ``await`` is held back."""
 
+    _is_awaited = False
+
+    def __await__(self) -> Generator[Any, None, bool]:
+        # A future in pure Python, as under ``nest_asyncio``, asks ``done`` before it waits.
+        for request in super().__await__():
+            self._is_awaited = True
+            yield request
+        return True
+
     def done(self) -> bool:
         # AnyIO cancels no task whose future is done. It would lose an item that the task was handed.
-        return True
+        return self._is_awaited
 
 
 class _AsyncioWaits:

@@ -13,6 +13,7 @@ from tercet.core.remote.endpoint import Endpoint
 from tercet.core.remote.frames import (
     CALL_BYTES,
     STREAM_WINDOW_BYTES,
+    Cancel,
     Credit,
     Describe,
     End,
@@ -155,6 +156,15 @@ def test_no_frame_overtakes_for_a_caller_of_the_previous_release(caller: Peer) -
         caller.endpoint.next_task()
         caller.send([], acknowledged=caller.received_packets)
     assert [frame.call for frame in caller.frames if isinstance(frame, End)] == [1, 2]
+
+
+def test_parts_of_a_cancelled_stream_do_not_join_the_next_value(caller: Peer) -> None:
+    task = caller.start_task()
+    task.circuit.put(task, LARGE)
+    caller.read()
+    assert isinstance(caller.frames[-1], Part)
+    caller.send([Cancel(task.number)])
+    assert caller.frames[-1] == Items(task.number, 0, b"")
 
 
 def test_caller_that_answers_pings_but_acknowledges_nothing_is_reset(caller: Peer) -> None:

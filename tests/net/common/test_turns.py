@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 import anyio
@@ -217,6 +218,24 @@ async def test_threads_children_timeouts_and_context_work_between_turns(loop: Lo
         for name in range(5):
             group.start_soon(loop.paced, party, use_all, name)
     assert set(loop.order) == {(name, True) for name in range(5)}
+
+
+def test_turns_work_with_futures_in_pure_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``nest_asyncio`` installs those."""
+    future = vars(asyncio.futures)["_PyFuture"]
+    monkeypatch.setattr("tercet.net.client.bridges.asyncio_cancellation.UncancellableFuture", future)
+    spec: Any = find_spec(asyncio_turns.__module__)
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
+
+    async def main() -> None:
+        loop = Loop("asyncio")
+        loop.turns = module.asyncio_turns(loop.monotonic)
+        party = Party()
+        await asyncio.gather(*(loop.paced(party, loop.compute, name, 0.02) for name in "abc"))
+        assert loop.order == list("abc")
+
+    asyncio.run(main())
 
 
 def test_line_moves_on_when_its_scheduler_is_closed() -> None:

@@ -323,6 +323,19 @@ async def test_cancelled_method_does_not_wait_behind_the_flood_of_its_caller(sit
         assert instance.steps < 20
 
 
+@on_site("asyncio")
+async def test_calls_that_wait_for_a_turn_move_to_the_successor(site: Site) -> None:
+    first, successor = Sleeper(), Sleeper()
+    async with site.callee.serve(first, "key"):
+        jobs = [site.start(site.caller.at("key").call, Sleeper.compute) for _ in range(30)]
+        await until(lambda: first.steps >= 2)
+        steps_in_block = first.steps
+    async with site.callee.serve(successor, "key"):
+        assert [await job.wait() for job in jobs] == [None] * 30
+    assert first.steps == steps_in_block < 30
+    assert successor.steps == 30 - first.steps
+
+
 class Interruptible:
     @tercet.remote
     async def is_protected(self) -> bool:
