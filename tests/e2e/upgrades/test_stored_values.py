@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -10,16 +11,28 @@ import trio
 import tercet
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
-from tests.support.e2e.profiles import VALUES, Page, Profile, Profiles, Session
+from tests.support.e2e.profiles import VALUES, Declined, Page, Profile, Profiles, Session
 from tests.support.e2e.samples import each_stored, extract, restore, tercetctl, unpack
 from tests.support.e2e.stored_values import FLAGS
 
 pytestmark = pytest.mark.costly
 
 PROFILE = Profile(*VALUES)
+#: Release 0.3 has stored neither unset fields nor the types of an error's args.
+WITHOUT_MARKS = "a665b420"
 
 
-def check_values(db: tercet.SyncClient, member: Member) -> None:
+def check_marks(db: tercet.SyncClient) -> None:
+    for profile in db.call(Profiles.read).values():
+        assert profile.plan.model_fields_set == {"tier"}
+    with pytest.raises(Declined) as raised:
+        db.call(Profiles.pay, idempotency_key="declined")
+    assert raised.value.args == (Decimal("1.10"),)
+
+
+def check_values(db: tercet.SyncClient, member: Member, stored: Path) -> None:
+    if WITHOUT_MARKS not in stored.name:
+        check_marks(db)
     rows = {"json row": PROFILE, "typed row": PROFILE}
     assert db.call(Profiles.read) == rows
     # The state machine is still closed, so only a stored result can succeed.
@@ -50,7 +63,7 @@ def test_data_directory_and_backup_are_opened(stored: Path, tmp_path: Path) -> N
     else:
         restore(stored, member)
     with cluster, tercet.connect_sync(member.endpoint, timeout=TIMEOUT) as db:
-        check_values(db, member)
+        check_values(db, member, stored)
         trio.run(take_over_the_stored_key, member.endpoint)
         wait_until("the presence table follows", lambda: "ann" not in db.call(Profiles.online_names))
 
@@ -60,5 +73,5 @@ def test_export_is_imported(stored: Path, tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=FLAGS) as cluster:
         tercetctl(cluster.members[0], "machine", "import", unpack(stored, tmp_path))
         with tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT) as db:
-            check_values(db, cluster.members[0])
+            check_values(db, cluster.members[0], stored)
             assert db.call(Profiles.online_names) == []  # an export has no served keys

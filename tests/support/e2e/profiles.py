@@ -5,7 +5,9 @@ The released build runs this file too, so it imports nothing from the tests.
 """
 
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import NotRequired, TypedDict
 
 import msgspec
@@ -53,6 +55,10 @@ class Profile:
     address: Address
 
 
+class Declined(tercet.Rejected):
+    pass
+
+
 class Session:
     @tercet.remote
     async def ping(self) -> None: ...
@@ -87,6 +93,12 @@ class Profiles(tercet.StateMachine):
         return Page(page.number + 1, page.size)
 
     @tercet.command
+    def pay(self) -> None:
+        if self.is_closed:
+            raise RuntimeError("closed")
+        raise Declined(Decimal("1.10"))
+
+    @tercet.command
     def set_closed(self, is_closed: bool) -> None:
         self.is_closed = is_closed
 
@@ -110,6 +122,8 @@ async def fill_and_serve(endpoint: str) -> None:
     async with tercet.connect(endpoint, timeout=60) as db:
         await db.call(Profiles.put, "typed row", *VALUES, idempotency_key="typed")
         await db.call(Profiles.turn, Page(), idempotency_key="page")
+        with suppress(Declined):
+            await db.call(Profiles.pay, idempotency_key="declined")
         await db.call(Profiles.set_closed, True)
         await db.call(Profiles.put_later, "typed timer", *VALUES)
         async with db.serve(Session(), ttl=3600), db.serve(Session(), "ann", ttl=3600):

@@ -2,8 +2,8 @@
 
 Rows, a stored result and the named arguments of timers each have a ``Struct``, a dataclass, a Pydantic model
 with unset fields, and a ``TypedDict``. The rows and the timers have arrived once from a typed client, and
-once as partial JSON. Another result is a ``Struct`` that omits its defaults. One process serves the key
-"ann", and an instance without a key.
+once as partial JSON. Another result is a ``Struct`` that omits its defaults, and a stored rejection has a
+``Decimal``. One process serves the key "ann", and an instance without a key.
 """
 
 from __future__ import annotations
