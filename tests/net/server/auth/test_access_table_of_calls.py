@@ -18,6 +18,7 @@ import tercet
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, RpcRejected, Status
 from tercet.net.client.remote.directory import Directory
 from tercet.net.config.command_line import parse
+from tercet.net.server.services import auth as auth_service
 from tercet.net.world import World
 
 from tests.support.e2e.processes import HOST
@@ -436,5 +437,27 @@ def test_call_repeats_a_login_that_has_crossed_a_change(
 
             monkeypatch.setattr(db._rpc, "log_in", log_in_during_changes)
             assert await db.at("w").call(Worker.work, 0) == "w"
+
+    with_auth(certificates, test)
+
+
+def test_login_that_the_member_rejects_for_a_change_is_repeated_at_once(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(cluster: Cluster) -> None:
+        propose = auth_service.AuthService._propose_login
+        rejections = [AUTH_OLD_REVISION.fresh() for _ in range(auth_service._ATTEMPTS)]
+
+        async def propose_during_changes(*arguments: Any) -> Any:
+            if rejections:
+                raise rejections.pop()
+            return await propose(*arguments)
+
+        async with cluster.connect() as db:
+            monkeypatch.setattr(auth_service.AuthService, "_propose_login", propose_during_changes)
+            db._rpc.metadata = ()  # as before the first login
+            with trio.fail_after(2):
+                await db._rpc.renew_token()
+            assert not rejections
 
     with_auth(certificates, test)
