@@ -41,6 +41,8 @@ GIVE_UP_SECONDS: Final = 1.1 * SILENCE_SECONDS
 FRESH_SECONDS: Final = SILENCE_SECONDS / 2
 #: A circuit without calls ends after this long, because its pings cost every member on its path.
 IDLE_SECONDS: Final = 10.0
+#: A stopping member does not wait for streams that have had no item for this long.
+STREAM_IDLE_SECONDS: Final = 1.0
 
 #: No correct callee gets this far ahead of a reader.
 _UNREAD_BYTES_MAX: Final = 16 << 20
@@ -112,6 +114,7 @@ class Caller(Circuit):
         self._open_again_at = now + TICK_SECONDS
         self._give_up_at = inf
         self._progress_at = -inf  # when the queue has last moved
+        self._items_at = -inf  # when a stream may last have received data
         self._idle_seconds = 0.0
         self._calls: dict[int, Call] = {}  # those that have left the queue, by number
         self.last_number = 0
@@ -213,6 +216,7 @@ class Caller(Circuit):
                 if call := self._calls.get(frame.call):
                     self._end(call, frame.outcome, value)
             elif kind is Items:
+                self._items_at = now
                 self._on_items(frame)
             elif kind is Ping:
                 self.is_open = True
@@ -220,6 +224,7 @@ class Caller(Circuit):
                 self._give_up_at = now + GIVE_UP_SECONDS
                 self._send_now(Pong(frame.serial))
             else:
+                self._items_at = now
                 self._add_part(frame)
         if self._queue.length:
             self._send_waiting(now)
@@ -247,6 +252,12 @@ class Caller(Circuit):
         for call, queued in list(self.queue.items()):
             if queued is not self._in_parts:
                 self.withdraw(call, "its process does not respond")
+
+    def has_only_idle_streams(self, now: float) -> bool:
+        """Return whether no call is open but streams, and none of those has recently had an item."""
+        if self.queue or self._cancelled or now < self._items_at + STREAM_IDLE_SECONDS:
+            return False
+        return all(call.has_started for call in self._calls.values())
 
     def is_time_to_open_again(self, now: float) -> bool:
         """Return whether to repeat an unanswered ``Open``. The pauses grow to ``PING_SECONDS``."""

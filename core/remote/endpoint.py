@@ -20,8 +20,11 @@ from .caller import Call, Caller
 from .circuit import TICK_SECONDS, Shared, Waitable
 from .packets import (
     ACCEPT,
+    CHECK,
+    CHECKED,
     HANG_UP,
     HEADER,
+    IDLE,
     LEAVE,
     OPEN,
     POLL,
@@ -72,7 +75,12 @@ class ReplaceLink:
     link: Link
 
 
-Request: TypeAlias = RenewToken | SendReport | OpenShortcut | ReplaceLink
+@dataclass(frozen=True)
+class ConfirmMember:
+    """The member of the newest link has responded to ``Endpoint.check_member``."""
+
+
+Request: TypeAlias = RenewToken | SendReport | OpenShortcut | ReplaceLink | ConfirmMember
 #: These ask for ``take_cancelled``, ``take_changed``, ``next_task`` and ``flush`` of an ``Endpoint``.
 Work: TypeAlias = Literal["cancel", "wake", "start", "flush"]
 
@@ -196,6 +204,11 @@ class Endpoint:
                 self._send_open(circuit)
         return self.link
 
+    def check_member(self) -> None:
+        """Ask the member of the newest link for a linearizable read."""
+        if self.link is not None:
+            self.link.send(packet(CHECK))
+
     def add_shortcut(self, member: int) -> Link:
         """Return the state of a link that an ``OpenShortcut`` has requested."""
         link = Link(self.shared.unsent)
@@ -271,6 +284,8 @@ class Endpoint:
                 self._retire_link(link)
             elif kind == POLL:
                 self._requests[SendReport(link)] = None
+            elif kind == CHECKED and link is self.link:
+                self._requests[ConfirmMember()] = None
 
     def _to_caller(self, circuit: Caller, kind: int, data: bytes, now: float) -> None:
         try:
@@ -278,6 +293,8 @@ class Endpoint:
                 circuit.receive(data, now)
             elif kind == RETIRE:
                 circuit.retire()
+                if circuit.link is not None and circuit.has_only_idle_streams(now):
+                    circuit.link.send(packet(IDLE, circuit.id))
             elif kind == ACCEPT:
                 circuit.next_member = body_of(data, Accept).next_member
             else:

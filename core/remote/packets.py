@@ -45,6 +45,10 @@ RETIRE: Final = 10  # toward the caller: make new calls on another circuit; towa
 REDACT: Final = 11  # toward the callee: the caller may no longer read the details of errors
 POLL: Final = 12  # from a member to an endpoint: send a ``REPORT``
 REPORT: Final = 13  # with ``Report``
+# The receiver ignores a kind that it does not know, as version 0.3 does with the following ones.
+CHECK: Final = 14  # from an endpoint to its member: respond with ``CHECKED``
+CHECKED: Final = 15  # the member has served a linearizable read
+IDLE: Final = 16  # toward the callee's member, in response to ``RETIRE``: only idle streams are open
 
 
 class ProtocolError(Exception):
@@ -60,6 +64,8 @@ class Hello(_Body, frozen=True):
 
     version: int
     secret: bytes = b""  # of an endpoint; see ``endpoint_id``
+    #: The endpoint has a link, so the member welcomes this one only once it has served a linearizable read.
+    is_hedge: bool = False
 
 
 class Welcome(_Body, frozen=True):
@@ -68,6 +74,8 @@ class Welcome(_Body, frozen=True):
     version: int
     cluster_id: int = 0
     refusal: str = ""  # "": the link is open
+    incarnation: int = 0  # its ID; 0: unknown
+    serves_checks: bool = False  # it knows ``CHECK`` and ``Hello.is_hedge``
 
 
 class Open(_Body, frozen=True):

@@ -23,9 +23,12 @@ from ..auth.values import READ, WRITE
 from .keys import call_prefix, end_of, service_prefix
 from .packets import (
     ACCEPT,
+    CHECK,
+    CHECKED,
     CONTROL_BYTES_MAX,
     HANG_UP,
     HEADER,
+    IDLE,
     LEAVE,
     OPEN,
     PACKET_BYTES_MAX,
@@ -119,6 +122,7 @@ class _Path:
     callee_credentials: _Credentials | None = None
     delivered: int = 0  # the packets with frames that were passed on to the callee
     waited_seconds: float = 0.0  # for ``Accept``
+    is_idle: bool = False  # since the stop, its caller has reported that only idle streams are open
 
     def may_accept(self, port: Port, accept: Accept) -> bool:
         """Return whether an ``Accept`` answers ``request``."""
@@ -136,6 +140,7 @@ class Router:
 
     Attributes:
         is_stopping: It opens no further circuit.
+        checks: The ports that have sent ``CHECK``. The driver takes them, and calls ``confirm`` after a read.
         forwarded_packets, forwarded_bytes: Those with frames, since the start.
         overflows: The circuits that were closed because a port was full.
     """
@@ -146,6 +151,7 @@ class Router:
         self.paths: dict[int, _Path] = {}
         self.endpoints: dict[int, Port] = {}  # the newest usable port of each
         self.members: dict[int, Port] = {}  # likewise
+        self.checks: dict[Port, None] = {}
         self.is_stopping = False
         self.forwarded_packets = 0
         self.forwarded_bytes = 0
@@ -179,6 +185,7 @@ class Router:
     def remove(self, port: Port) -> None:
         """Close the paths of a link that has ended. A repeat does nothing."""
         self.ports.pop(port, None)
+        self.checks.pop(port, None)
         self._stop_using(port)
         if self.members.get(port.member) is port:
             del self.members[port.member]
@@ -210,7 +217,24 @@ class Router:
             for port in usable:
                 port.send(packet(LEAVE))
         for path in list(self.paths.values()):
+            path.is_idle = False
             self._retire(path)
+
+    @property
+    def has_busy_paths(self) -> bool:
+        """Whether a stop would interrupt more than idle streams."""
+        return not all(path.is_idle for path in self.paths.values())
+
+    def poll_busy_paths(self) -> None:
+        """After ``stop``: ask the callers again whether only idle streams are left."""
+        for path in list(self.paths.values()):
+            if not path.is_idle and not path.caller.is_full:
+                self._retire(path)
+
+    def confirm(self, port: Port) -> None:
+        """Respond to a ``CHECK``. This member has served a linearizable read since it arrived."""
+        if port in self.ports and not port.is_full:
+            port.send(packet(CHECKED))
 
     def tick(self) -> list[Port]:
         """Call this every ``PING_SECONDS``. Return the silent ports, whose links the driver must close."""
@@ -270,6 +294,10 @@ class Router:
             self._on_accept(port, circuit, body_of(data, Accept))
         elif kind == LEAVE and not port.member:
             self._on_leave(port)
+        elif kind == CHECK and not port.member:
+            self.checks[port] = None
+        elif kind == IDLE and path is not None and port is path.caller:
+            self._on_idle(path)
         elif kind == REPORT and not port.member:
             port.report = body_of(data, Report)
         elif kind == RETIRE and not port.member and path is not None and port is path.caller:
@@ -306,6 +334,11 @@ class Router:
             self._overflow(path)
         else:
             path.caller.send(packet(RETIRE, path.id))
+
+    def _on_idle(self, path: _Path) -> None:
+        path.is_idle = True
+        if path.callee is not None and path.callee.member and not path.callee.is_full:
+            path.callee.send(packet(IDLE, path.id))
 
     def _overflow(self, path: _Path) -> None:
         self.overflows += 1

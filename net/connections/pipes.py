@@ -31,6 +31,10 @@ class CannotRelay(ConnectionError):
     """The server is reachable, but it does not speak this version of the protocol of calls."""
 
 
+class NoWelcome(CannotRelay):
+    """The server has closed the connection. So does a TCP balancer whose member is down."""
+
+
 class Pipe(Protocol):
     """Carries the bytes of one link."""
 
@@ -116,16 +120,18 @@ class LocalPipe:
         self._closed.set()
 
 
-async def greet(connection: Connection, *, prefix: bytes = b"", secret: bytes = b"") -> Welcome:
+async def greet(
+    connection: Connection, *, prefix: bytes = b"", secret: bytes = b"", is_hedge: bool = False
+) -> Welcome:
     """Begin a link on a connection that this process has dialed. Raises ``OSError``."""
-    await connection.send_all(prefix + packet(HELLO, body=Hello(CALLS_VERSION, secret)))
+    await connection.send_all(prefix + packet(HELLO, body=Hello(CALLS_VERSION, secret, is_hedge)))
     try:
         welcome = body_of(await _read_packet(connection, b"", WELCOME), Welcome)
     except ProtocolError:
         raise CannotRelay("it is etcd or a gRPC proxy, which cannot relay calls") from None
     except (ConnectionAbortedError, ConnectionResetError):
         # A member that is killed or has no room for a connection does that too, so this is only a guess.
-        raise CannotRelay("it has closed the connection, like a server that cannot relay calls") from None
+        raise NoWelcome("it has closed the connection, like a server that cannot relay calls") from None
     if welcome.version != CALLS_VERSION:
         raise CannotRelay(f"it has version {welcome.version} of calls, but this build has {CALLS_VERSION}")
     if welcome.refusal:

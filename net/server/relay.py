@@ -36,6 +36,7 @@ from ..common.wakeup import Waker
 from ..connections.backoff import Backoff
 from ..connections.pipes import ConnectionPipe, LocalPipe, Pipe, greet, read_hello
 from ..peers.transport import Peers
+from ..replica.future import wait_for
 from ..replica.replica import Replica
 from ..replica.startup_gate import StartupGate
 from ..telemetry.metrics import Sample
@@ -50,7 +51,12 @@ BUFFERED_BYTES_MAX: Final = 128 << 20
 _LINK_BYTES_MIN: Final = 256 << 10
 #: A stopping member relays the open calls for this long.
 DRAIN_SECONDS: Final = 5.0  # Fixed: it bounds the delay of a stop.
+#: Or for this long, if a process has no other member. Its calls wait for the restart, by default for 5 s.
+AWAITED_DRAIN_SECONDS: Final = 3.0  # Fixed: it bounds the delay of a stop.
+#: A process that still asks for a link this long after the stop has begun has found no other member.
+_MOVE_SECONDS: Final = 1.0  # Fixed: a mistake only shortens the drain.
 _DRAIN_POLL_SECONDS: Final = 0.02
+_IDLE_POLL_SECONDS: Final = 0.25  # Fixed: it ends no attempt, and only delays the end of a drain.
 #: A poll waits this long for the reports of the processes.
 POLL_SECONDS: Final = 0.5  # Fixed: it bounds the delay of the console.
 _REPORT_CHECK_SECONDS: Final = 0.02  # Fixed: it ends no attempt, and only delays the response to a poll.
@@ -70,7 +76,7 @@ class Relay:
     """
 
     PENDING_WORK = ("_congested", "_is_flushing")
-    OPTIONAL_TASKS = ("_keep_link", "_run_port")
+    OPTIONAL_TASKS = ("_keep_link", "_run_port", "_serve_checks")
 
     def __init__(
         self,
@@ -92,6 +98,8 @@ class Relay:
         self._congested: dict[Port, Pipe] = {}  # those above ``_LINK_BYTES_MIN``
         self._dialed: dict[int, Port | None] = {}  # by member; None while its task has no link
         self._is_flushing = False
+        self._is_serving_checks = False
+        self._refused_at = -inf  # when the stop has last kept a process without a link from getting one
         self._nursery: trio.Nursery | None = None
         self._context: Context  # of ``run``
         self._first_port = Waker()
@@ -141,17 +149,27 @@ class Relay:
             self._flush()
 
     async def drain(self) -> None:
-        """Send the processes to other members, and relay their open calls for up to ``DRAIN_SECONDS``."""
+        """Send the processes to other members, and relay their open calls for up to ``DRAIN_SECONDS``.
+
+        It does not wait for idle streams.
+        """
         self.router.stop()
         self._flush()
-        if not self._has_open_work():
-            return
-        with self._world.clock.timeout(DRAIN_SECONDS):
-            while self._has_open_work():
-                await self._world.clock.sleep(_DRAIN_POLL_SECONDS)
+        clock = self._world.clock
+        began_at = polled_at = clock.monotonic()
+        while self._has_open_work():
+            now = clock.monotonic()
+            is_awaited = self._refused_at >= began_at + _MOVE_SECONDS
+            if now >= began_at + (AWAITED_DRAIN_SECONDS if is_awaited else DRAIN_SECONDS):
+                return
+            if now >= polled_at + _IDLE_POLL_SECONDS:
+                polled_at = now
+                self.router.poll_busy_paths()
+                self._flush()
+            await clock.sleep(_DRAIN_POLL_SECONDS)
 
     def _has_open_work(self) -> bool:
-        return bool(self.router.paths) or any(pipe.pending_bytes for pipe in self._pipes.values())
+        return self.router.has_busy_paths or any(pipe.pending_bytes for pipe in self._pipes.values())
 
     async def poll_open_calls(self) -> list[EndpointCalls]:
         """Return the open calls of the attached processes that respond within ``POLL_SECONDS``.
@@ -200,14 +218,35 @@ class Relay:
             except ProtocolError as problem:
                 self._warn(connection.remote, problem)
                 return None
-            refusal = "the member is stopping" if self.router.is_stopping else ""
-            if not self._gate.is_open:  # it may not have applied the entry that has enabled authentication
-                refusal = "the member is starting"
-            welcome = Welcome(CALLS_VERSION, self._replica.cluster_id, refusal)
+            refusal = await self._refusal(hello)
+            claim = self._replica.guard.claim
+            incarnation = claim.incarnation.id if claim.is_committed else 0
+            welcome = Welcome(
+                CALLS_VERSION, self._replica.cluster_id, refusal, incarnation, serves_checks=True
+            )
             await connection.send_all(packet(WELCOME, body=welcome))
             if hello.version == CALLS_VERSION and not refusal and not self.router.is_stopping:
                 return hello
         return None
+
+    async def _refusal(self, hello: Hello) -> str:
+        """Return why this member takes no link, or ""."""
+        if not self._gate.is_open:  # it may not have applied the entry that has enabled authentication
+            return "the member is starting"
+        if hello.is_hedge and not await self._serves_read():
+            return "the member has no quorum"
+        if not self.router.is_stopping:
+            return ""
+        if hello.secret and not hello.is_hedge:  # another member has no secret
+            self._refused_at = self._world.clock.monotonic()
+        return "the member is stopping"
+
+    async def _serves_read(self) -> bool:
+        try:
+            await wait_for(self._replica.requests.read_index)
+        except RpcError:
+            return False
+        return True
 
     def _dial_members(self) -> None:
         for member_id in self._peers.peers:
@@ -276,7 +315,20 @@ class Relay:
             pipe = self._pipes[port]
             self._warn(pipe.connection.remote if isinstance(pipe, ConnectionPipe) else "embedded", problem)
             pipe.close()
+        if self.router.checks and not self._is_serving_checks:
+            self._is_serving_checks = True
+            self._start_soon(self._serve_checks)
         self._flush()
+
+    async def _serve_checks(self) -> None:
+        """Respond to the checks of all processes, with one read at a time. A process repeats a failed one."""
+        while ports := self.router.checks:
+            self.router.checks = {}
+            if await self._serves_read():
+                for port in ports:
+                    self.router.confirm(port)
+                self._flush()
+        self._is_serving_checks = False
 
     def _warn(self, remote: str, problem: ProtocolError) -> None:
         self._world.probe.log("warn", "closing a link for calls", remote=remote, error=str(problem))

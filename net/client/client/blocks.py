@@ -266,7 +266,8 @@ class BlockMethods(ClientBase):
                 that instance's class is neither this one, nor a base or a subclass of it.
             LeaseLost: The block has lost its key or its ``held``, or could not confirm the key at its exit.
             RuntimeError: On asyncio, another task has closed the client, which has cancelled the block.
-            Rejected: The user may not read and write the prefix ``tercet/serve/CLASS/``.
+            Rejected: The user may not read and write the prefix ``tercet/serve/CLASS/``. Or, on entry,
+                each endpoint is a gRPC proxy or etcd, which cannot relay calls. No key was taken.
             TypeError, ValueError: An argument is invalid, or a type of a remote method cannot be sent. Or
                 this client serves a class of the same name from another module.
         """

@@ -1,146 +1,138 @@
 """Keep one endpoint linked to a member. This runs on the client's loop.
 
-The link follows the client's own connection, which leaves a member that has lost its quorum. A member that
-cannot relay, or that starts or stops, is skipped.
+``link_connector`` chooses the member, and ``MemberCheck`` leaves it, as for the client's gRPC connection.
 
 A shortcut goes to an address that its member advertises. If that cannot be reached, calls just take longer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Final
 
 import trio
 
-from tercet.core.errors import TercetError
-from tercet.core.remote.packets import MAGIC
+from tercet.core.errors import TercetError, Unavailable
+from tercet.core.rpc_errors import Status
 from tercet.net.common.address import Address, read_url
+from tercet.net.common.tasks import in_background
 from tercet.net.connections.backoff import Backoff
-from tercet.net.connections.dial import Dialer
-from tercet.net.connections.pipes import CannotRelay, ConnectionPipe, Pipe, greet
+from tercet.net.connections.pipes import CannotRelay, NoWelcome
 
 from ..rpc.client import RpcClient
-from ..rpc.connector import DIAL_SECONDS_MAX
+from ..rpc.errors import rpc_error
+from ..rpc.identity import OtherCluster
+from ..rpc.member_check import MemberCheck
+from ..rpc.retry import RETRY_SECONDS, RETRY_SECONDS_MAX
 from ..rpc.values import Member
+from .link_connector import LinkConnector, MemberLink
+from .loop import ApplicationLoop
 
-_FOLLOW_POLL_SECONDS: Final = 1.0
 _SHORTCUT_RETRY_SECONDS: Final = 60.0
-
-#: Runs a link until its pipe is closed. It sets the event once that link takes no further circuit. The last
-#: argument is the member of a shortcut, or 0 for the endpoint's own link.
-RunLink = Callable[[Pipe, trio.Event, int], Awaitable[None]]
+#: The checks of a link are never more frequent than for a client with this timeout.
+_CHECK_TIMEOUT_MIN: Final = 0.5  # Fixed: a lower bound for the client's timeout.
+#: The share of the client's timeout after which an endpoint that closes each link is tested with gRPC.
+_GRPC_TEST_FRACTION: Final = 0.5
+#: The links that it must close after that test. A balancer may take turns between live and dead members.
+_CLOSED_LINKS_MIN: Final = 2
 
 
 class Attachment:
     """The links of one endpoint.
 
-    Attributes:
-        problem: Why there is no link, for the message of a call; "" unless the last attempt has failed.
+    Args:
+        check_member: On the endpoint's loop: sends a check on its newest link; see ``confirm_member``.
     """
 
-    def __init__(self, client: RpcClient, secret: bytes, run_link: RunLink) -> None:
-        self.problem = ""
+    def __init__(
+        self, client: RpcClient, secret: bytes, loop: ApplicationLoop, check_member: Callable[[], None]
+    ) -> None:
         self._client = client
         self._secret = secret
-        self._run_link = run_link
+        self._loop = loop
         self._clock = client.world.clock
-        # With "h2", a proxy that terminates TLS would expect HTTP/2.
-        self._dialer = Dialer(client.world, client.connector.settings.tls, protocols=("http/1.1",))
-        self._url = ""  # of the newest link
+        self._links = LinkConnector(client, secret, loop, check_member)
         self._next_shortcut_at: dict[int, float] = {}  # by member; infinity while one is open
+
+    @property
+    def problem(self) -> str:
+        """Why there is no link, for a message; "" if there is one, or none was tried. Thread-safe."""
+        errors = self._links.endpoints.errors.copy()
+        text = "; ".join(f"{url}: {error}" for url, error in errors.items())
+        if any(isinstance(error, CannotRelay) for error in errors.values()):
+            text += ". Connect to the members directly or through a TCP balancer"
+        return text and f"no member relays the calls of this process: {text}"
 
     async def run(self) -> None:
         """Open a link whenever the endpoint has none for new circuits, until cancelled."""
-        backoff = Backoff(self._client.world)
-        pipe: Pipe | None = None
+        backoff = Backoff(self._client.world, maximum=RETRY_SECONDS_MAX)
         async with trio.open_nursery() as nursery:
-            while True:
-                pipe = pipe or await self._open(backoff)
-                opened_at = self._clock.monotonic()
-                retired = trio.Event()
-                nursery.start_soon(self._run_link, pipe, retired, 0)
-                pipe = await self._wait_for_move(retired)
-                if self._clock.monotonic() > opened_at + _FOLLOW_POLL_SECONDS:
-                    backoff.reset()
-                elif (
-                    pipe is None
-                ):  # a member that closes each link at once must not be dialed in a tight loop
-                    await backoff.sleep()
+            with self._links.running(nursery):
+                while True:
+                    link = await self._links.connection()
+                    opened_at = self._clock.monotonic()
+                    await self._check_until_retired(link)
+                    self._links.rotate_from(link)
+                    if self._clock.monotonic() > opened_at + RETRY_SECONDS_MAX:
+                        backoff.reset()
+                    elif self._links.current is None:  # a member may close each link at once
+                        await backoff.sleep()
 
-    async def _open(self, backoff: Backoff) -> Pipe:
-        """Try the endpoints in turn until one accepts. The time for each doubles with each lap."""
-        client = self._client
-        seconds = client.connector.settings.keepalive.dial
-        while True:
-            try:
-                pipe = await self._open_any(seconds)
-            except (OSError, TercetError) as problem:
-                self.problem = str(problem)
-            else:
-                self.problem = ""
-                return pipe
-            seconds = min(2 * seconds, DIAL_SECONDS_MAX)
-            await backoff.sleep()
+    async def _check_until_retired(self, link: MemberLink) -> None:
+        async with trio.open_nursery() as checks:
+            if self._client.attach_locally is None:
+                timeout = max(self._client.request_timeout, _CHECK_TIMEOUT_MIN)
+                MemberCheck(self._links, timeout, link, checks.start_soon).keep_checking()
+            await link.retired.wait()
+            checks.cancel_scope.cancel()
 
-    async def _open_any(self, seconds: float) -> Pipe:
-        client = self._client
-        if client.attach_locally is not None:
-            return client.attach_locally(self._secret)
-        await client.connection()  # this selects a member that responds
-        urls = client.connector.endpoints.urls
-        first = urls.index(client.connector.endpoints.selected.url)
-        problems: dict[str, OSError] = {}
-        for url in (*urls[first:], *urls[:first]):
-            try:
-                return await self._dial(url, seconds)
-            except OSError as problem:
-                problems[url] = problem
-        text = "; ".join(f"{url}: {problem}" for url, problem in problems.items())
-        if any(isinstance(problem, CannotRelay) for problem in problems.values()):
-            text += ". Connect to the members directly or through a TCP balancer"
-        raise ConnectionError(text)
+    async def confirm_member(self) -> None:
+        """Record that the member of the newest link has served a check."""
+        if link := self._links.current:
+            link.on_checked()
 
-    async def _dial(self, url: str, seconds: float) -> Pipe:
-        pipe = await self._greet(url, seconds, self._secret)
-        self._url = url
-        return pipe
+    async def wait_for_link(self) -> None:
+        """Return once the endpoint has a link, so that a call can reach it.
 
-    async def _greet(self, url: str, seconds: float, secret: bytes) -> Pipe:
-        """Return a greeted link to a member of the client's cluster. Raises ``OSError``."""
-        connector = self._client.connector
-        with self._clock.timeout(seconds):
-            connection = await self._dialer.dial(url, first_address=connector.endpoints.lap)
-            try:
-                welcome = await greet(connection, prefix=MAGIC, secret=secret)
-                if not connector.is_own_cluster(welcome.cluster_id):
-                    raise ConnectionError(f"it belongs to the cluster {welcome.cluster_id:x}")
-            except BaseException:
-                connection.close()
-                raise
-            return ConnectionPipe(connection)
-        raise TimeoutError("no response")
+        Raises:
+            RpcRejected: No server at the client's endpoints can relay calls.
+            Unavailable: There was no link within the client's timeout.
+        """
+        if self._links.current is not None:
+            return
+        timeout = self._client.request_timeout
+        with self._clock.timeout(timeout) as scope:
+            async with in_background(partial(self._reject_proxies, timeout)):
+                await self._links.wait_until_linked()
+        if scope.cancelled_caught:
+            reason = self.problem or self._client.connector.endpoints.unreachable()
+            raise Unavailable(f"cannot serve within {timeout:g} s: {reason}")
 
-    async def _wait_for_move(self, retired: trio.Event) -> Pipe | None:
-        """Return a link to the member that the client has moved to; None if the link is retired first."""
-        client = self._client
-        if client.attach_locally is not None:
-            await retired.wait()
-            return None
-        restores = client.restores
-        tried = None  # the client's connection, when its member last refused a link
-        while not retired.is_set():
-            connection = client.connector.current
-            url = client.connector.endpoints.selected.url
-            if connection not in (None, tried) and (url != self._url or restores != client.restores):
-                tried = connection
-                with suppress(OSError):
-                    return await self._dial(url, client.connector.settings.keepalive.dial)
-            with self._clock.timeout(_FOLLOW_POLL_SECONDS):
-                await retired.wait()
-        return None
+    async def _reject_proxies(self, timeout: float) -> None:
+        """Raise ``RpcRejected`` once every endpoint has proved that it cannot relay."""
+        test_at = self._clock.monotonic() + timeout * _GRPC_TEST_FRACTION
+        for url in self._client.endpoints:
+            while not await self._cannot_relay(url, may_test=self._clock.monotonic() >= test_at):
+                await self._clock.sleep(RETRY_SECONDS)
+        if self._links.current is None:
+            raise rpc_error(
+                Status.INVALID_ARGUMENT, f"cannot serve through a gRPC proxy or etcd: {self.problem}"
+            )
+
+    async def _cannot_relay(self, url: str, *, may_test: bool) -> bool:
+        """Return whether an endpoint speaks another protocol, or closes each link although it speaks gRPC."""
+        errors = self._links.endpoints.errors
+        if not _is_unexplained(errors.get(url)):
+            return isinstance(errors.get(url), CannotRelay)
+        if not may_test or not await self._client.connector.reaches_grpc_server(url):
+            return False
+        for _ in range(_CLOSED_LINKS_MIN):  # a member may have started just before the test
+            if not _is_unexplained(await self._links.next_error(url)):
+                return False
+        return True
 
     def claim_shortcut(self, member_id: int) -> bool:
         """On the endpoint's loop: return whether ``run_shortcut`` must now be called for a member."""
@@ -159,29 +151,37 @@ class Attachment:
             client.on_restore.append(scope.cancel)
             try:
                 if url := self._shortcut_url(await client.members(), member_id):
-                    pipe = await self._greet(url, client.connector.settings.keepalive.dial, secret)
-                    await self._run_link(pipe, trio.Event(), member_id)
+                    pipe = await self._links.open_shortcut(url, secret)
+                    await self._loop.run_link(pipe, trio.Event(), member_id)
             finally:
                 client.on_restore.remove(scope.cancel)
         self._next_shortcut_at[member_id] = self._clock.monotonic() + _SHORTCUT_RETRY_SECONDS
 
     def _shortcut_url(self, members: Sequence[Member], member_id: int) -> str | None:
         """Return an address of a member that is as safe as those that the user has given, or None."""
+        dialer = self._links.dialer
         advertised = {url: member.id for member in members for url in member.client_urls}
         addresses = {url: address for url in advertised if (address := _dialable(url))}
-        own = read_url(self._url)
+        own = read_url(self._links.endpoints.selected.url)
         configured = {read_url(url).authority for url in self._client.connector.endpoints.urls}
         # The user's endpoint may be a tunnel, or a member on this host, so that no plaintext leaves it.
         is_direct = any(address.authority == own.authority for address in addresses.values())
         # From this host, an address such as localhost may lead to another server, which must not get a token.
-        may_use_plaintext = is_direct and not self._dialer.uses_tls(own) and not self._client.has_login
+        may_use_plaintext = is_direct and not dialer.uses_tls(own) and not self._client.has_login
         for url, address in addresses.items():
-            is_like_own = self._dialer.uses_tls(address) == self._dialer.uses_tls(own)
+            is_like_own = dialer.uses_tls(address) == dialer.uses_tls(own)
             is_given = is_like_own and address.authority in configured
             is_as_exposed = may_use_plaintext and address.is_local == own.is_local
-            if advertised[url] == member_id and (self._dialer.verifies(url) or is_given or is_as_exposed):
+            if advertised[url] == member_id and (dialer.verifies(url) or is_given or is_as_exposed):
                 return url
         return None
+
+
+def _is_unexplained(error: OSError | None) -> bool:
+    """Return whether both a proxy and an outage can cause a dial error. A proxy may reject the ALPN."""
+    if isinstance(error, CannotRelay):
+        return isinstance(error, NoWelcome)
+    return error is not None and not isinstance(error, (ConnectionRefusedError, TimeoutError, OtherCluster))
 
 
 def _dialable(url: str) -> Address | None:

@@ -111,8 +111,7 @@ class CallSender:
                     Status.UNAUTHENTICATED, f"{name} was not run: the client has no user; {reason}"
                 )
         if driver.now() >= deadline:
-            if driver.attachment.problem:
-                reason = f"no member relays the calls of this process: {driver.attachment.problem}"
+            reason = driver.attachment.problem or reason
             raise Unavailable(f"{name} was not run within {driver.client.request_timeout:g} s: {reason}")
 
     async def _log_in(self, deadline: float) -> None:

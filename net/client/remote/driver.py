@@ -13,7 +13,15 @@ from trio.lowlevel import enable_ki_protection
 
 from tercet.core.errors import TercetError
 from tercet.core.remote.callee import Task
-from tercet.core.remote.endpoint import Endpoint, OpenShortcut, RenewToken, ReplaceLink, Request, SendReport
+from tercet.core.remote.endpoint import (
+    ConfirmMember,
+    Endpoint,
+    OpenShortcut,
+    RenewToken,
+    ReplaceLink,
+    Request,
+    SendReport,
+)
 from tercet.core.remote.packets import (
     CONTROL_BYTES_MAX,
     REPORT,
@@ -60,7 +68,7 @@ class EndpointDriver:
         self.loop = loop
         self.now = client.world.clock.monotonic
         self.endpoint = Endpoint(secret, client.request_timeout, self._token)
-        self.attachment = Attachment(client, secret, loop.run_link)
+        self.attachment = Attachment(client, secret, loop, self._check_member)
         self.metrics = defaultdict[RemoteMethod[..., Any, Any], MethodMetrics](MethodMetrics)
         self.is_closed = False
         self._host: TaskRunner
@@ -81,6 +89,10 @@ class EndpointDriver:
     async def _renew_token(self) -> None:
         with suppress(TercetError):  # the calls end with their timeout, and each retry gets here again
             await self.client.renew_token()
+
+    def _check_member(self) -> None:
+        self.endpoint.check_member()
+        self.flush()
 
     # What the loop calls.
 
@@ -119,6 +131,8 @@ class EndpointDriver:
         match request:
             case RenewToken():
                 self.loop.start_on_client(self._renew_token)
+            case ConfirmMember():
+                self.loop.start_on_client(self.attachment.confirm_member)
             case SendReport(link):
                 self._report_open_calls(link)
             case ReplaceLink(link) if link in self._wires:

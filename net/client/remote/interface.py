@@ -134,7 +134,7 @@ class ClientEndpoints:
         address = self._address(local, instance)
         served = served_class(instance.kind)
         calls = InstanceCalls(local.driver, local.host, instance, fence, grace)
-        hold = self._keys.hold_key(address, served, fence, ttl, calls)
+        hold = self._keys.hold_key(address, served, fence, ttl, calls, local.driver.attachment)
         async with self._classes.serving(served), local.driver.loop.scope_on_client(hold) as own_handle:
             instance.held = handle = own_handle if fence is None else held
             with _InstanceBlock(f"the {instance.service} that is served as {instance.key!r}", _REMEDIES):
@@ -150,7 +150,9 @@ class ClientEndpoints:
         served = served_class(instance.kind)
         async with (
             self._classes.serving(served),
-            local.driver.loop.scope_on_client(self._keys.hold_name(address, served, ttl)),
+            local.driver.loop.scope_on_client(
+                self._keys.hold_name(address, served, ttl, local.driver.attachment)
+            ),
             local.host.hosting(address.instance, instance, grace),
         ):
             yield

@@ -63,7 +63,12 @@ class ApplicationLoop(Protocol):
         """
 
     async def run_link(self, pipe: Pipe, retired: trio.Event, shortcut_to: int) -> None:
-        """On the client's loop: see ``attachment.RunLink``."""
+        """On the client's loop: run a link until its pipe is closed.
+
+        Args:
+            retired: It is set once the link takes no further circuit.
+            shortcut_to: The member of a shortcut, or 0 for the endpoint's own link.
+        """
 
     def flush_soon(self) -> None:
         """Call ``driver.flush`` once the tasks that can run now have run."""

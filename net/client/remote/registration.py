@@ -27,6 +27,7 @@ from ..holding.rejoin import LeaseLoop, Retries
 from ..holding.severity import Severity
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
+from .attachment import Attachment
 from .directory import Directory, Route
 from .instance_handle import InstanceCalls, InstanceHandle
 from .leases import RowRemover, SharedLeases
@@ -66,11 +67,13 @@ class ServedKeys:
 
     @asynccontextmanager
     async def hold_key(
-        self, address: Address, served: ServedClass, fence: LockHandle | None, ttl: int, calls: InstanceCalls
-    ) -> AsyncIterator[InstanceHandle]:
+        self, address: Address, served: ServedClass, fence: LockHandle | None, ttl: int, calls: InstanceCalls,
+        links: Attachment,
+    ) -> AsyncIterator[InstanceHandle]:  # fmt: skip
         """Take a key, and run the body while this instance has it; see ``Client.serve``."""
         await trio.lowlevel.checkpoint_if_cancelled()
         self.directory(address.service).follow()
+        await links.wait_for_link()  # an instance that no call reaches must displace no other
         tenure = Tenure.KEY if fence is None else Tenure.HELD
         # With ``held``, the row has the lease of that handle, and so ends with its lock at the latest.
         lease_scope = self._leases.use(address.endpoint, ttl) if fence is None else nullcontext(fence.lease)
@@ -160,7 +163,9 @@ class ServedKeys:
         await trio.lowlevel.checkpoint_if_cancelled()
 
     @asynccontextmanager
-    async def hold_name(self, address: Address, served: ServedClass, ttl: int) -> AsyncIterator[None]:
+    async def hold_name(
+        self, address: Address, served: ServedClass, ttl: int, links: Attachment
+    ) -> AsyncIterator[None]:
         """Keep the row of an instance without a key while the body runs, and write it again after a loss.
 
         The entry waits for the row for up to the client's timeout, and then continues without it.
@@ -172,20 +177,26 @@ class ServedKeys:
         directory.own_unkeyed[address.key] = Route(address.endpoint, address.instance, 0, b"")
         loop = LeaseLoop(self._client, partial(self._leases.use, address.endpoint, ttl), _RETRIES_WITHOUT_KEY)
         try:
-            async with in_background(partial(self._keep_name, address, served, loop)):
+            async with in_background(partial(self._keep_name, address, served, loop, links)):
                 with self._client.world.clock.timeout(self._client.request_timeout):
                     await loop.joined.wait()
                 yield
         finally:
             del directory.own_unkeyed[address.key]
 
-    async def _keep_name(self, address: Address, served: ServedClass, loop: LeaseLoop) -> None:
+    async def _keep_name(
+        self, address: Address, served: ServedClass, loop: LeaseLoop, links: Attachment
+    ) -> None:
         """Write the row whenever it is missing, until cancelled. Raise only what no retry can fix."""
         directory = self.directory(address.service)
 
         def may_displace(tenure: str) -> bool:
             # At first, the other row is that of this member's previous process. Later, it is a successor's.
             return tenure == Tenure.PROCESS and not loop.joined.is_set()
+
+        async def wait_for_first_link() -> None:
+            if not loop.joined.is_set():
+                await links.wait_for_link()
 
         async def keep_row(lease: Lease) -> None:
             """Hold the row until its loss, or wait while another instance has the name."""
@@ -206,7 +217,7 @@ class ServedKeys:
 
         # Not after each attempt: the next one writes the same row, which a late removal would delete.
         async with self._removing_row(address):
-            await loop.run(keep_row)
+            await loop.run(keep_row, wait_for_first_link)
 
 
 def _may_displace(own_tenure: Tenure, tenure: str) -> bool:

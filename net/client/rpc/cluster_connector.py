@@ -74,9 +74,11 @@ class ClusterConnector(Connector):
         program_context = ASYNCIO_CONTEXT.get() or copy_context()
         self._mismatch_listeners = tuple(program_context.get(MISMATCH_LISTENERS, ()))
 
-    def is_own_cluster(self, cluster_id: int) -> bool:
+    def is_own_cluster(self, cluster_id: int, incarnation_id: int) -> bool:
         """See ``Connector``."""
-        return self._identity.cluster_id in (0, cluster_id)
+        own = self._identity.incarnation
+        is_own_incarnation = own is None or incarnation_id in (0, own.id)
+        return is_own_incarnation and self._identity.cluster_id in (0, cluster_id)
 
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Connect to an endpoint, and check its server if needed. That may raise ``OtherCluster``."""

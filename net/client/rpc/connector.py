@@ -1,15 +1,17 @@
 """Failover: keep one connection to a cluster, and dial the next endpoint when it fails.
 
+``BaseConnector`` has the rules, which a link for calls follows too. ``Connector`` applies them to gRPC.
 This module knows nothing of requests, retries or tokens. Waiting calls share one dial.
 """
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar, cast
 
 import trio
 
@@ -24,6 +26,7 @@ from tercet.net.world import Connection, World
 from .channel import GrpcChannel
 from .connection import DEFAULT_KEEPALIVE, GrpcConnection, KeepaliveParams
 from .endpoints import Endpoints
+from .member_check import Checked
 from .retry import RETRY_SECONDS, RETRY_SECONDS_MAX
 from .single_flight import SingleFlight
 from .values import Member
@@ -34,7 +37,23 @@ DIAL_SECONDS_MAX = 60.0  # Fixed: a lower bound for the caller's timeout.
 #: What a client offers with ALPN.
 PROTOCOLS = ("h2",)
 
+
+class Adopted(Protocol):
+    """A connection that new calls use while it is ``usable``."""
+
+    @property
+    def usable(self) -> bool: ...
+    def retire(self) -> None: ...
+
+
+class Dialed(Adopted, Checked, Protocol):
+    """The result of a dial."""
+
+    def close(self, reason: str = ...) -> None: ...
+
+
 T = TypeVar("T")
+C = TypeVar("C", bound=Adopted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,31 +92,16 @@ class _Dial(NamedTuple):
     ended: trio.Event
 
 
-class Connector:
-    """The connections of one client. It accepts any server; ``ClusterConnector`` does not.
+class BaseConnector(ABC, Generic[C]):
+    """Keeps one connection to any of the endpoints. A subclass opens the connections."""
 
-    Args:
-        open_channel: Wraps a new transport connection, given its ``:authority``.
-    """
-
-    def __init__(
-        self,
-        world: World,
-        settings: DialSettings,
-        open_channel: Callable[[Connection, str], GrpcConnection],
-    ) -> None:
+    def __init__(self, world: World, settings: DialSettings) -> None:
         self.world = world
         self.settings = settings
         self.endpoints = Endpoints(settings.endpoints)
         #: The connection that was adopted last, even if it has failed since; None after ``rotate``.
-        self.latest: GrpcChannel | None = None
-        self.windows = CallWindows(world.clock, self._streams_max)  # of that connection
-        self.no_leader_at = -math.inf  # the monotonic time at which a member last reported NO_LEADER
-        self._dialer = Dialer(world, settings.tls, protocols=PROTOCOLS)
+        self.latest: C | None = None
         self._dial_seconds = max(DIAL_SECONDS_MAX, settings.request_timeout)
-        self._open_channel = open_channel
-        #: All open connections, each with the attempt that opened it; None if it was never adopted.
-        self._channels: dict[GrpcConnection, _Dial | None] = {}
         self._dials: dict[_DialKey, trio.CancelScope] = {}
         self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
         self._pause = trio.CancelScope()  # of the latest pause between two attempts
@@ -122,12 +126,12 @@ class Connector:
         return await self._flights.run(key, operation)
 
     @property
-    def current(self) -> GrpcChannel | None:
+    def current(self) -> C | None:
         """The connection that new calls use; None if one must be opened first."""
         current = self.latest
         return current if current is not None and current.usable else None
 
-    async def connection(self) -> GrpcChannel:
+    async def connection(self) -> C:
         """Return the current connection, or dial the endpoints round-robin until one accepts.
 
         The client turns to the next endpoint when an attempt fails or has taken ``KeepaliveParams.dial``.
@@ -140,34 +144,20 @@ class Connector:
             await self.share("dial", self._dial_until_connected)
         return current
 
-    def _streams_max(self) -> int:
-        return 0 if self.latest is None else self.latest.streams_max
-
     def rotate(self) -> None:
         """Switch to the next endpoint for new calls. Open calls stay while their member responds."""
         if self.latest is not None:
             self.rotate_from(self.latest)
 
-    def rotate_from(self, connection: GrpcChannel) -> None:
+    def rotate_from(self, connection: Adopted) -> None:
         """Like ``rotate``, but only if ``connection`` is still the current one."""
         if connection is self.latest:
-            if connection.lacks_leader():
-                self.no_leader_at = self.world.clock.monotonic()
             self.latest = None
             self.endpoints.advance()
             connection.retire()
-            self.windows.close()
-
-    def return_to(self, channel: GrpcConnection) -> bool:
-        """Adopt a retired connection again unless another one has replaced it. Return whether it did."""
-        dial = self._channels.get(channel)
-        if dial is None or self.current is not None:
-            return False
-        self._adopt(channel, dial)
-        return True
 
     async def replace(
-        self, connection: object, offset: int, test: Callable[[GrpcConnection], Awaitable[None]]
+        self, connection: object, offset: int, test: Callable[[Checked], Awaitable[None]]
     ) -> None:
         """Open a further connection, and adopt it instead of ``connection`` once ``test`` has returned.
 
@@ -192,35 +182,8 @@ class Connector:
                 key = _DialKey(url, is_second=False)
                 self._adopt(channel, _Dial(key, authority, position, lap, trio.CancelScope(), trio.Event()))
         finally:
-            if channel is not self.latest:
+            if channel is not cast("object", self.latest):
                 channel.close()
-
-    # Endpoints from the member list.
-
-    def use_endpoints_of(self, members: Sequence[Member]) -> None:
-        """Dial the client URLs of the voters from now on, unless none of them is suitable.
-
-        A URL must use TLS if and only if a configured one does, so that a password is not sent in plaintext.
-        """
-        tls_choices = {self._dialer.uses_tls(read_url(url)) for url in self.endpoints.configured}
-        advertised = [url for member in members if not member.is_learner for url in member.client_urls]
-        urls = []
-        for url in advertised:
-            with suppress(ValueError):  # another member's flags must not stop this client
-                if self._dialer.uses_tls(read_url(url)) in tls_choices:
-                    urls.append(url)
-        if not urls:
-            return
-        if self.current is not None:
-            # Keep the connected endpoint, which may be the only address that this host can reach.
-            urls.append(self.endpoints.selected.url)
-        self.set_endpoints(urls)
-
-    def set_endpoints(self, urls: Sequence[str]) -> None:
-        """Replace the endpoints, and log a change; see ``Endpoints.replace``."""
-        has_changed = self.endpoints.replace(urls)
-        if has_changed:
-            self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints.urls)
 
     # Dialing.
 
@@ -299,19 +262,126 @@ class Connector:
                 del self._dials[dial.key]
             dial.ended.set()
 
-    def _adopt(self, channel: GrpcConnection, dial: _Dial) -> None:
+    def _adopt(self, channel: Dialed, dial: _Dial) -> None:
         """Make a new connection the current one, and cancel the other attempts."""
-        if channel in self._channels:  # the server may have closed it already
-            self._channels[channel] = dial
         self.endpoints.on_connected(dial.key.url, dial.position)
-        self.latest = channel
-        self.windows.close()
+        self.latest = cast("C", channel)
+        self._on_adopted(self.latest)
         self._outage_reported = False
         for scope in self._dials.values():
             scope.cancel()
         self._dials.clear()
         self._dial_ended.set()
         self._pause.cancel()
+
+    # For a subclass to override.
+
+    @abstractmethod
+    async def _dial(self, url: str, authority: str, lap: int) -> Dialed:
+        """Connect to an endpoint, or raise ``OSError``. Each ``lap`` prefers a host's next address."""
+
+    @abstractmethod
+    def _on_adopted(self, connection: C) -> None:
+        """Begin to use a connection that has become the current one."""
+
+    def _record_dial_error(self, url: str, error: OSError) -> None:
+        self.endpoints.errors[url] = error
+
+    def _check_after_lap(self) -> None:
+        """Raise an error if it is useless to dial further. Every endpoint has been tried."""
+
+
+class Connector(BaseConnector[GrpcChannel]):
+    """The gRPC connections of one client. It accepts any server; ``ClusterConnector`` does not.
+
+    Args:
+        open_channel: Wraps a new transport connection, given its ``:authority``.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        settings: DialSettings,
+        open_channel: Callable[[Connection, str], GrpcConnection],
+    ) -> None:
+        super().__init__(world, settings)
+        self.windows = CallWindows(world.clock, self._streams_max)  # of the latest connection
+        self.no_leader_at = -math.inf  # the monotonic time at which a member last reported NO_LEADER
+        self._dialer = Dialer(world, settings.tls, protocols=PROTOCOLS)
+        self._open_channel = open_channel
+        #: All open connections, each with the attempt that opened it; None if it was never adopted.
+        self._channels: dict[Dialed, _Dial | None] = {}
+
+    def _streams_max(self) -> int:
+        return 0 if self.latest is None else self.latest.streams_max
+
+    def rotate_from(self, connection: Adopted) -> None:
+        """See ``BaseConnector``."""
+        latest = self.latest
+        if latest is not None and connection is latest:
+            if latest.lacks_leader():
+                self.no_leader_at = self.world.clock.monotonic()
+            super().rotate_from(latest)
+            self.windows.close()
+
+    def return_to(self, channel: GrpcConnection) -> bool:
+        """Adopt a retired connection again unless another one has replaced it. Return whether it did."""
+        dial = self._channels.get(channel)
+        if dial is None or self.current is not None:
+            return False
+        self._adopt(channel, dial)
+        return True
+
+    def is_own_cluster(self, cluster_id: int, incarnation_id: int) -> bool:
+        """Return whether the client may use a server of a cluster. An ``incarnation_id`` of 0 is unknown."""
+        return True
+
+    async def reaches_grpc_server(self, url: str) -> bool:
+        """Return whether a new connection to an endpoint completes the handshake of HTTP/2."""
+        try:
+            channel = await self._connect(url, read_url(url).authority, self.endpoints.lap)
+            await channel.wait_for_settings()
+        except OSError:
+            return False
+        channel.close()
+        return True
+
+    # Endpoints from the member list.
+
+    def use_endpoints_of(self, members: Sequence[Member]) -> None:
+        """Dial the client URLs of the voters from now on, unless none of them is suitable.
+
+        A URL must use TLS if and only if a configured one does, so that a password is not sent in plaintext.
+        """
+        tls_choices = {self._dialer.uses_tls(read_url(url)) for url in self.endpoints.configured}
+        advertised = [url for member in members if not member.is_learner for url in member.client_urls]
+        urls = []
+        for url in advertised:
+            with suppress(ValueError):  # another member's flags must not stop this client
+                if self._dialer.uses_tls(read_url(url)) in tls_choices:
+                    urls.append(url)
+        if not urls:
+            return
+        if self.current is not None:
+            # Keep the connected endpoint, which may be the only address that this host can reach.
+            urls.append(self.endpoints.selected.url)
+        self.set_endpoints(urls)
+
+    def set_endpoints(self, urls: Sequence[str]) -> None:
+        """Replace the endpoints, and log a change; see ``Endpoints.replace``."""
+        has_changed = self.endpoints.replace(urls)
+        if has_changed:
+            self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints.urls)
+
+    # Dialing.
+
+    def _adopt(self, channel: Dialed, dial: _Dial) -> None:
+        if channel in self._channels:  # the server may have closed it already
+            self._channels[channel] = dial
+        super()._adopt(channel, dial)
+
+    def _on_adopted(self, connection: GrpcChannel) -> None:
+        self.windows.close()
 
     async def _connect(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Open a connection, and run it in a background task."""
@@ -327,14 +397,7 @@ class Connector:
         self.tasks.start_soon(run)
         return channel
 
-    # For ``ClusterConnector`` to override.
-
-    def is_own_cluster(self, cluster_id: int) -> bool:
-        """Return whether the client may use a server of this cluster."""
-        return True
-
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
-        """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""
         channel = await self._connect(url, authority, lap)
         if self.settings.keepalive.wait_for_settings:
             try:
@@ -344,9 +407,3 @@ class Connector:
                     raise
                 raise ConnectionError(f"{error}; {MAY_REQUIRE_SECRET}") from None
         return channel
-
-    def _record_dial_error(self, url: str, error: OSError) -> None:
-        self.endpoints.errors[url] = error
-
-    def _check_after_lap(self) -> None:
-        """Raise an error if it is useless to dial further. Every endpoint has been tried."""

@@ -6,12 +6,14 @@ its member with a linearizable read, which a frozen, cut off or lagging member c
 A late check alone moves nothing: all members may be overloaded, or have no quorum, and each move costs the
 members new watches and reads. The client hedges the check on its other endpoints, and moves only if one of
 them has responded and its own member still has not.
+
+A link for calls is checked in the same way, and on its own: a load balancer may have given it another member.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from math import inf
 from typing import Final, Protocol
 
@@ -41,17 +43,28 @@ _REPORT_SECONDS_MIN: Final = 2.0  # Fixed: a late report ends no watch.
 MEMBER_CHECK_KEY: Final = b"tercet/member-check"
 RANGE: Final = "/etcdserverpb.KV/Range"
 
+#: Takes the seconds of silence after which a connection certainly has no backlog.
+HasBacklog = Callable[[float], bool]
+
 
 class Checked(Protocol):
-    """The part of ``GrpcConnection`` that a check uses."""
+    """The part of a gRPC connection or of a link that a check uses."""
 
-    def start_check(self, request: bytes) -> Call: ...
-    def silent_seconds(self) -> float: ...
-    def move_retryable_calls(self) -> None: ...
+    async def wait_until_served(self) -> None:
+        """Return once the member has served a linearizable read. Raises ``NotProcessed``."""
+
+    def detecting_backlog(self) -> AbstractContextManager[HasBacklog]:
+        """Return a block that can tell whether a response is late for a reason other than its member.
+
+        Its entry raises ``NotProcessed``.
+        """
+
+    def move_retryable_calls(self) -> None:
+        """Repeat elsewhere what can be repeated. The client has a better member."""
 
 
 class Dialing(Protocol):
-    """The part of ``Connector`` that a check uses."""
+    """The part of ``BaseConnector`` that a check uses."""
 
     world: World
     endpoints: Endpoints
@@ -78,6 +91,7 @@ class MemberCheck:
         self._clock = connector.world.clock
         self._timeout = timeout
         self.waiting_calls: dict[Call, None] = {}  # the open watches and long polls, oldest first
+        self._is_permanent = False  # checks continue without such calls
         self._due_at = inf  # of the next check, on the monotonic clock
         self._hedge_after = self._timeout * HEDGE_FRACTION  # of the next check, in seconds
         self._pause = trio.CancelScope()  # until then
@@ -97,6 +111,11 @@ class MemberCheck:
         """
         self.waiting_calls[call] = None
         self._schedule(self._clock.monotonic() + self._timeout * INTERVAL_FRACTION)
+
+    def keep_checking(self) -> None:
+        """Check now, and then at the usual interval until the connection ends."""
+        self._is_permanent = True
+        self._schedule(self._clock.monotonic())
 
     def on_abandoned(self) -> None:
         """Schedule a check, because a call has ended without a response. A flood of them shares one."""
@@ -154,7 +173,7 @@ class MemberCheck:
             # This discards the requests that have arrived during the check.
             self._hedge_after = self._timeout * HEDGE_FRACTION
             self._due_at = inf
-            if self.waiting_calls:
+            if self.waiting_calls or self._is_permanent:
                 self._due_at = self._ended_at - self._latency + self._timeout * INTERVAL_FRACTION
         self._is_running = False
 
@@ -175,7 +194,7 @@ class MemberCheck:
     async def _try_own_member(self, race: trio.Nursery) -> None:
         """End ``race`` once the connection's member has served a read."""
         with suppress(NotProcessed):  # a connection at its stream limit cannot be checked
-            await wait_until_served(self._connector.world, self._connection)
+            await self._connection.wait_until_served()
             self._latency = self._clock.monotonic() - self._started_at
             self._report_served()
         race.cancel_scope.cancel()
@@ -187,36 +206,29 @@ class MemberCheck:
         member's own, which may be a load balancer or a name with several addresses.
         """
         await self._clock.sleep(hedge_after)
-        try:
-            echo = self._connection.start_check(_request(serializable=True))
-        except NotProcessed:
-            return
         lead = max(hedge_after / 2, min(_LEAD_SECONDS_MIN, self._timeout * HEDGE_FRACTION / 2))
         count = len(self._connector.endpoints)
         skipped = self._hedged_count * count  # whole laps, so that each check dials other addresses
-        self._hedged_count += 1
-        others = self._random.sample(range(1, count), count - 1)
-        try:
+        with suppress(NotProcessed), self._connection.detecting_backlog() as has_backlog:
+            self._hedged_count += 1
+            others = self._random.sample(range(1, count), count - 1)
             for offset in (*others, count):
-                race.start_soon(self._try_endpoint, skipped + offset, lead, echo, race)
+                race.start_soon(self._try_endpoint, skipped + offset, lead, has_backlog, race)
                 await self._clock.sleep(1.5 * lead)  # a healthy member wins before the next dial
             await trio.sleep_forever()
-        finally:
-            echo.cancel()
 
-    async def _try_endpoint(self, offset: int, lead: float, echo: Call, race: trio.Nursery) -> None:
-        """Move the client to an endpoint, and end ``race``, once that is ``lead`` seconds ahead.
-
-        ``echo`` is a read that the client's own member can serve without its peers.
-        """
+    async def _try_endpoint(
+        self, offset: int, lead: float, has_backlog: HasBacklog, race: trio.Nursery
+    ) -> None:
+        """Move the client to an endpoint, and end ``race``, once that is ``lead`` seconds ahead."""
 
         async def wait_until_ahead(other: Checked) -> None:
-            await wait_until_served(self._connector.world, other)
+            await other.wait_until_served()
             # After an outage, the first read may wait for a message that was lost, although its member works.
             race.start_soon(self._try_own_member, race)
             await self._clock.sleep(lead)
             # On a narrow link, the response waits behind a large one, which a move would only restart.
-            while not echo.ended and self._connection.silent_seconds() < 2 * lead:
+            while has_backlog(2 * lead):
                 await self._clock.sleep(lead)
             await trio.lowlevel.checkpoint_if_cancelled()  # two endpoints may be ahead at the same time
 
@@ -236,11 +248,11 @@ class MemberCheck:
         race.cancel_scope.cancel()
 
 
-async def wait_until_served(world: World, connection: Checked) -> None:
+async def read_until_served(world: World, start_check: Callable[[bytes], Call]) -> None:
     """Repeat the read until its member serves it. Raise ``NotProcessed`` if it cannot be sent."""
     backoff = Backoff(world, maximum=RETRY_SECONDS_MAX)
     while True:
-        call = connection.start_check(_request(serializable=False))
+        call = start_check(check_request(serializable=False))
         try:
             while await call.receive() is not None:
                 pass
@@ -255,7 +267,8 @@ async def wait_until_served(world: World, connection: Checked) -> None:
         await backoff.sleep()
 
 
-def _request(*, serializable: bool) -> bytes:
+def check_request(*, serializable: bool) -> bytes:
+    """Return the read of a check."""
     return RangeRequest(key=MEMBER_CHECK_KEY, count_only=True, serializable=serializable).SerializeToString()
 
 

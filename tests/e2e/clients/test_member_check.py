@@ -15,7 +15,6 @@ import trio
 import tercet
 from tercet.net.client.client import rpc_client_of
 from tercet.net.client.rpc.connection import GrpcConnection
-from tercet.net.client.rpc.member_check import wait_until_served
 from tercet.sim.faults.operator import LOGIN
 
 from tests.support.e2e.etcd_servers import cluster_of, etcd_cases
@@ -72,7 +71,6 @@ def test_check_needs_a_quorum_but_no_token_and_moves_a_watch(server: str, tmp_pa
             tercet.connect(first.endpoint, second.endpoint, timeout=2, user=user, password=password) as db,
             db.watch("a") as events,
         ):
-            client = rpc_client_of(db)
             # Without the check, the connection's keepalive would move the watch after 20 s or more.
             with frozen(first), trio.fail_after(15):
                 await other.put("a", "1")
@@ -80,9 +78,9 @@ def test_check_needs_a_quorum_but_no_token_and_moves_a_watch(server: str, tmp_pa
             connection = await rpc_client_of(other).connection()
             assert isinstance(connection, GrpcConnection)
             with trio.fail_after(TIMEOUT):
-                await wait_until_served(client.world, connection)
+                await connection.wait_until_served()
             with frozen(first, second), trio.move_on_after(3) as without_quorum:
-                await wait_until_served(client.world, connection)
+                await connection.wait_until_served()
             assert without_quorum.cancelled_caught
 
     with cluster_of(server, tmp_path, 3) as cluster:

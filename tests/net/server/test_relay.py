@@ -24,11 +24,13 @@ from tercet.core.remote.packets import (
 )
 from tercet.net.connections.pipes import greet
 from tercet.net.server import relay as relay_module
-from tercet.net.server.relay import DRAIN_SECONDS, Relay
+from tercet.net.server.relay import AWAITED_DRAIN_SECONDS, DRAIN_SECONDS, Relay
 from tercet.net.world import Connection
 
 from tests.support.e2e.echo import Echo
+from tests.support.net.client.remote import FOREVER, Worker, background, read_all
 from tests.support.net.membership import enable_auth
+from tests.support.plugins.tiers import costly
 
 World = tercet.SimulatedWorld
 
@@ -125,19 +127,57 @@ def test_stopping_member_finishes_a_short_call_and_sends_its_processes_elsewhere
     simulate(test)
 
 
-def test_long_call_delays_a_stop_only_for_the_drain() -> None:
+#: What is open during a stop, and the range of the seconds for which it delays the stop of a sole endpoint.
+OPEN_WORK: dict[str, tuple[Callable[[Any], Awaitable[object]], float, float]] = {
+    "idle stream": (lambda db: read_all(db, "w", Worker.count, 2, FOREVER), 0, 0.5),
+    "newly idle stream": (lambda db: read_all(db, "w", Worker.count, 3, 1.4), 0.5, 1.5),
+    "busy stream": (lambda db: read_all(db, "w", Worker.count, 1000, 0.3), AWAITED_DRAIN_SECONDS, 3.5),
+    "long call": (lambda db: db.at("w").call(Worker.work), AWAITED_DRAIN_SECONDS, 3.5),
+}
+
+
+@pytest.mark.parametrize(
+    ("work", "callers"),
+    [*((work, "n1") for work in OPEN_WORK), ("idle stream", "n2"), costly("long call", "n2")],
+)
+def test_restart_of_a_sole_endpoint_fails_no_new_call(work: str, callers: str) -> None:
+    begin, seconds_min, seconds_max = OPEN_WORK[work]
+
     async def test(world: World) -> None:
-        async with calling(["n1"], ["n1"]) as target, target.stream(Echo.repeat, 100_000) as items:
+        async with (
+            connect("n1") as callee,
+            connect(callers) as caller,
+            callee.serve(Worker("w"), "w", ttl=60),
+            background() as start,
+        ):
+            interrupted = start(begin, caller)
+            await trio.sleep(1.5)
+            member = world._cluster.registered["n1"]
+            world.inflict("shutdown", "n1").heal()
+            began = world.now
+            await trio.sleep(0.05)
+            new = start(caller.at("w").call, Worker.whose)
+            await until(lambda: not member.is_running, seconds_max)
+            assert world.now >= began + seconds_min
+            assert await new.wait() == "w"
+            assert isinstance(await interrupted.wait(), tercet.OutcomeUnknown)
+
+    simulate(test, members=1 if callers == "n1" else 3)
+
+
+def test_processes_with_another_member_get_the_whole_drain() -> None:
+    async def test(world: World) -> None:
+        async with calling(["n1", "n2"], ["n1", "n2"]) as target, background() as start:
+            short = start(target.call, Echo.echo, b"short", DRAIN_SECONDS - 0.5)
+            long = start(target.call, Echo.echo, b"long", FOREVER)
+            await trio.sleep(0.1)
             member = world._cluster.registered["n1"]
             world.inflict("shutdown", "n1")
-            began = world.now
-            await until(lambda: not member.is_running, DRAIN_SECONDS + 2)
-            assert world.now >= began + DRAIN_SECONDS
-            with pytest.raises(tercet.OutcomeUnknown):
-                async for _ in items:
-                    pass
+            await until(lambda: not member.is_running, DRAIN_SECONDS + 1)
+            assert await short.wait() == b"short"
+            assert isinstance(await long.wait(), tercet.OutcomeUnknown)
 
-    simulate(test, members=1)
+    simulate(test)
 
 
 def test_removed_member_loses_its_links_even_if_it_does_not_learn_of_its_removal(

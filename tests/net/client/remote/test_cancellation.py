@@ -37,7 +37,7 @@ async def test_timeout_waits_for_the_remote_cleanup(site: Site) -> None:
             async with move_on_after(1):
                 await db.at("w").call(Worker.work, cleanup=2)
             assert not worker.running
-            assert 3 <= now() - started_at < 3.5
+            assert 3 <= round(now() - started_at, 6) < 3.5
     assert worker.cancelled == 2
 
 

@@ -154,7 +154,6 @@ def test_calls_continue_through_the_own_member_if_the_shortcut_is_cut(was_in_use
 )
 def test_shortcut_exposes_no_more_than_the_given_endpoints(endpoints, first, second, options, is_dialed):
     client = open_client(client_world("client"), endpoints, **options)  # it is never opened
-    attachment = Attachment(client, b"secret", run_link=None)
-    attachment._url = endpoints[0]
+    attachment = Attachment(client, b"secret", loop=None, check_member=None)
     members = [SimpleNamespace(id=1, client_urls=[first]), SimpleNamespace(id=2, client_urls=[second])]
     assert attachment._shortcut_url(members, 2) == (second if is_dialed else None)
