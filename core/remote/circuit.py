@@ -145,6 +145,7 @@ class Circuit:
         self._own_share = self._other_share = 0  # those that ``_window_min`` follows; see ``Batch``
         self._in_flight = 0  # the bytes of the batch and of the unacknowledged packets
         self._unacknowledged: deque[int] = deque()  # the size of each such packet
+        self._acknowledged_bytes = 0
         self._acknowledged_in_tick = 0
         self._in_flight_at_tick = 0
         self._late_bytes = 0  # at the last tick: those that were already in flight at the tick before
@@ -164,9 +165,14 @@ class Circuit:
     # Sending.
 
     @property
-    def may_be_buffered(self) -> bool:
-        """Whether more is unacknowledged than a socket takes at once. A close would drop the rest."""
-        return self._in_flight > _SOCKET_BYTES_MIN
+    def sent_bytes(self) -> int:
+        """Those that have left the queue since the start. Another thread may read too many."""
+        return self._in_flight + self._acknowledged_bytes
+
+    def may_be_buffered(self, sent_bytes: int) -> bool:
+        """Return whether more of the first ``sent_bytes`` is unacknowledged than a socket takes at once."""
+        unacknowledged = min(sent_bytes - self._acknowledged_bytes, self._in_flight)
+        return not self.is_closed and unacknowledged > _SOCKET_BYTES_MIN
 
     def _fits(self, size: int) -> bool:
         """Return whether a frame of this size needs no place in the queue."""
@@ -309,6 +315,7 @@ class Circuit:
         size = 0
         while len(unacknowledged) > remaining:
             size += unacknowledged.popleft()
+        self._acknowledged_bytes += size  # first, for ``sent_bytes``
         self._in_flight -= size
         self._acknowledged_in_tick += size
         if batch.window_min != self._other_share or self._shared.window_min != self._own_share:

@@ -184,10 +184,14 @@ class Endpoint:
 
     @property
     def has_unsent_results(self) -> bool:
-        """Whether results or items wait for a window, or may still be in the buffer of a link."""
-        return self.shared.unsent_bytes > 0 or any(
-            callee.may_be_buffered for callee in self._callees.values()
-        )
+        """Whether results or items wait for a window."""
+        return self.shared.unsent_bytes > 0
+
+    def track_sent_results(self) -> Callable[[], bool]:
+        """Return a test of whether a link may still buffer the results so far. Both are thread-safe."""
+        callees = list(self._callees.values())  # the endpoint's loop may add or remove one
+        sent = [(callee, callee.sent_bytes) for callee in callees]
+        return lambda: any(callee.may_be_buffered(sent_bytes) for callee, sent_bytes in sent)
 
     # Links.
 

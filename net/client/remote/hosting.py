@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
@@ -15,6 +15,7 @@ from trio.lowlevel import disable_ki_protection
 
 from tercet.core.remote.callee import Task
 from tercet.core.remote.circuit import Waitable
+from tercet.core.remote.endpoint import Endpoint
 from tercet.core.remote.frames import Outcome
 from tercet.core.remote.send_queue import Unencoded
 from tercet.net.common.task_events import CURRENT_TASK, REMOTE_TASKS, RemoteTaskEvent
@@ -50,6 +51,7 @@ class Instance(Waitable):
     """
 
     __slots__ = (
+        "_are_results_buffered",
         "context",
         "group",
         "held",
@@ -77,6 +79,17 @@ class Instance(Waitable):
         self.tasks: dict[Task, None] = {}
         self.context: Context
         self.group: TaskGroup
+        self._are_results_buffered: Callable[[], bool] | None = None
+
+    def is_busy(self, endpoint: Endpoint) -> bool:
+        """Once it takes no new calls: return whether one runs, or a close of the client may drop a result."""
+        if self.tasks or endpoint.has_unsent_results:
+            self._are_results_buffered = None
+            return True
+        # Later results are those of other instances, which may always have some in flight.
+        are_buffered = self._are_results_buffered or endpoint.track_sent_results()
+        self._are_results_buffered = are_buffered
+        return are_buffered()
 
 
 @lru_cache(1024)
@@ -140,7 +153,7 @@ class MethodRunner:
     async def _let_finish(self, instance: Instance, grace: float) -> None:
         driver = self._driver
         deadline = driver.now() + grace
-        while (instance.tasks or driver.endpoint.has_unsent_results) and driver.now() < deadline:
+        while instance.is_busy(driver.endpoint) and driver.now() < deadline:
             await self._loop.sleep(_GRACE_POLL_SECONDS)
 
     def on_loss(self, instance: Instance) -> None:

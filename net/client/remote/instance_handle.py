@@ -44,9 +44,7 @@ class InstanceCalls:
         now = self._driver.now()
         self._grace_ends_at = min(self._grace_ends_at, now + self._grace)
         self._instance.is_open = False
-        # A node that leaves may close its client next, which would drop the unsent results.
-        is_busy = bool(self._instance.tasks) or self._driver.endpoint.has_unsent_results
-        return is_busy and now < self._grace_ends_at
+        return self._instance.is_busy(self._driver.endpoint) and now < self._grace_ends_at
 
 
 class InstanceHandle(LockHandle):

@@ -13,6 +13,7 @@ from tercet.core.remote.callee import (
     UNSENT_BYTES_MAX,
     UNSENT_BYTES_MAX_FOR_OTHERS,
     WAITING_BYTES_MAX,
+    Callee,
 )
 from tercet.core.remote.caller import GIVE_UP_SECONDS
 from tercet.core.remote.frames import CALL_BYTES, STREAM_WINDOW_BYTES, VALUE_BYTES_MAX, Outcome
@@ -326,3 +327,30 @@ def test_cancelled_calls_send_none_of_their_queued_values(items: int | None) -> 
     assert {attempt.outcome for attempt in attempts[:-1]} == {Outcome.INTERRUPTED}
     network.run(2.5)
     assert attempts[-1].outcome is Outcome.RETURNED or attempts[-1].consumed
+
+
+@pytest.mark.parametrize("end", ["acknowledged", "closed"])
+def test_results_count_as_buffered_only_beyond_the_buffer_of_a_socket(end: str) -> None:
+    network = opened()
+    caller, callee = network.processes
+    network.wait(caller.call(callee, result_bytes=10_000))
+    are_first_buffered = callee.endpoint.track_sent_results()
+    network.wait(caller.call(callee, result_bytes=20_000))
+    are_buffered = callee.endpoint.track_sent_results()
+    assert (are_first_buffered(), are_buffered()) == (False, True)
+    if end == "closed":
+        callee.endpoint.close("the client was closed")
+    else:
+        network.wait(caller.call(callee, result_bytes=20_000))
+    assert not are_buffered()
+
+
+def test_results_can_be_tracked_while_another_thread_ends_a_circuit(monkeypatch: pytest.MonkeyPatch) -> None:
+    endpoint = opened().processes[1].endpoint
+
+    def end_circuit(_: Callee) -> int:
+        endpoint.close("it has ended")
+        return 0
+
+    monkeypatch.setattr(Callee, "sent_bytes", property(end_circuit))
+    assert not endpoint.track_sent_results()()

@@ -176,6 +176,28 @@ async def test_node_that_leaves_and_closes_its_client_first_sends_its_results(si
     assert {type(await call.wait()) for call in calls} == {bytes}
 
 
+@on_site()
+@pytest.mark.parametrize("source", ["serve", "spread"])
+async def test_later_results_of_another_key_do_not_prolong_the_grace(site: Site, source: str) -> None:
+    db = site.callee
+
+    async def fetch_forever() -> None:
+        while True:
+            await site.caller.at("other").call(Worker.echo, bytes(20_000))
+            await sleep(0.01)
+
+    async def own(key: str, held: tercet.LockHandle) -> None:
+        await serve_forever(db, Worker(), key, held=held, grace=1)
+
+    await site.serve(db, Worker(), "other")
+    site.start(fetch_forever)
+    async with db.serve(Worker(), "w", grace=1) if source == "serve" else db.spread("s", ["w"], own):
+        await site.caller.at("w").call(Worker.whose)
+        await sleep(0.1)
+        left_at = now()
+    assert now() - left_at < 0.5
+
+
 async def call_after(seconds: float, db: Any, key: str) -> None:
     await sleep(seconds)
     await db.at(key).call(Script.run)
