@@ -99,12 +99,15 @@ class Attachment:
 
         Raises:
             RpcRejected: No server at the client's endpoints can relay calls.
+            ClusterMismatch: They belong to another cluster.
             Unavailable: There was no link within the client's timeout.
         """
         if self._links.current is not None:
             return
         timeout = self._client.request_timeout
         with self._clock.timeout(timeout) as scope:
+            # After a restore, a link is refused until a gRPC connection has moved the client, or has raised.
+            await self._client.connection()
             async with in_background(partial(self._reject_proxies, timeout)):
                 await self._links.wait_until_linked()
         if scope.cancelled_caught:
@@ -127,7 +130,11 @@ class Attachment:
         errors = self._links.endpoints.errors
         if not _is_unexplained(errors.get(url)):
             return isinstance(errors.get(url), CannotRelay)
-        if not may_test or not await self._client.connector.reaches_grpc_server(url):
+        return may_test and await self._links.share(("test", url), partial(self._closes_only_links, url))
+
+    async def _closes_only_links(self, url: str) -> bool:
+        if not await self._client.connector.reaches_grpc_server(url):
+            await self._links.next_error(url)  # an overloaded member gets no more tests than links
             return False
         for _ in range(_CLOSED_LINKS_MIN):  # a member may have started just before the test
             if not _is_unexplained(await self._links.next_error(url)):

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tercet.core.auth.store import AuthStore
+from tercet.core.remote.caller import STREAM_IDLE_SECONDS
+from tercet.core.remote.endpoint import ConfirmMember, Endpoint
+from tercet.core.remote.frames import VALUE_BYTES_MAX
 from tercet.core.remote.packets import ACCEPT, CHECK, CHECKED, IDLE, OPEN, RETIRE, Accept, Open, packet
 from tercet.core.remote.router import Port, Router
+
+from tests.support.core.remote.network import Network
 
 
 def router_with_a_path() -> tuple[Router, Port, Port]:
@@ -54,3 +61,26 @@ def test_checks_of_an_endpoint_share_one_response_and_end_with_its_link() -> Non
     caller.take()
     router.confirm(caller)
     assert (router.checks, caller.take()) == ({}, b"")
+
+
+def test_only_the_member_of_the_newest_link_is_confirmed() -> None:
+    endpoint = Endpoint(b"secret", 5, lambda: "")
+    for link, requests in [(endpoint.add_link(), []), (endpoint.add_link(), [ConfirmMember()])]:
+        endpoint.receive(link, packet(CHECKED), 0)
+        assert list(endpoint.take_requests()) == requests
+
+
+@pytest.mark.parametrize("work", ["cancellation", "call in parts"])
+def test_idle_stream_does_not_hide_other_work(work: str) -> None:
+    network = Network()
+    caller, callee = network.processes
+    stream = caller.call(callee, items=1, waits=True)
+    network.run(STREAM_IDLE_SECONDS + 0.5)
+    circuit = stream.call.circuit
+    assert circuit.has_only_idle_streams(network.now)
+    if work == "cancellation":
+        caller.cancel(stream)
+    else:
+        caller.call(callee, argument_bytes=VALUE_BYTES_MAX)
+    circuit.retire()
+    assert not circuit.has_only_idle_streams(network.now)

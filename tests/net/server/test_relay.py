@@ -180,6 +180,26 @@ def test_processes_with_another_member_get_the_whole_drain() -> None:
     simulate(test)
 
 
+def test_early_links_hedges_and_members_do_not_shorten_the_drain() -> None:
+    async def test(world: World) -> None:
+        async def refuse(secret: bytes, *, is_hedge: bool = False) -> None:
+            with pytest.raises(ConnectionRefusedError, match="stopping"):
+                await greet(await dial(world, "n1"), prefix=MAGIC, secret=secret, is_hedge=is_hedge)
+
+        async with calling(["n1", "n2"], ["n1", "n2"]) as target, background() as start:
+            call = start(target.call, Echo.echo, b"late", DRAIN_SECONDS - 0.5)
+            await trio.sleep(0.1)
+            world.inflict("shutdown", "n1")
+            await trio.sleep(0.6)
+            await refuse(b"process")
+            await trio.sleep(1)
+            await refuse(b"process", is_hedge=True)
+            await refuse(b"")
+            assert await call.wait() == b"late"
+
+    simulate(test)
+
+
 def test_removed_member_loses_its_links_even_if_it_does_not_learn_of_its_removal(
     relays: dict[str, Relay], monkeypatch: pytest.MonkeyPatch
 ) -> None:

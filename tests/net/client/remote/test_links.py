@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import cycle
 
@@ -13,10 +13,17 @@ from msgspec.structs import replace
 import tercet
 from tercet.core.remote.packets import MAGIC, Welcome
 from tercet.net.client.bridges.asyncio_loop import AsyncioLoop
+from tercet.net.client.remote import attachment
+from tercet.net.client.remote.directory import CACHE_SECONDS
 from tercet.net.client.remote.link_connector import LinkConnector, MemberLink
+from tercet.net.client.rpc.connector import Connector
+from tercet.net.client.rpc.identity import OtherCluster
+from tercet.net.connections.pipes import CannotRelay, NoWelcome
 from tercet.net.server import relay
 
-from tests.support.net.client.remote import Worker, on_library, serve_forever, sleep, until
+from tests.support.net.client.interruptions import restore_snapshot, save_snapshot
+from tests.support.net.client.remote import Worker, background, on_library, serve_forever, sleep, until
+from tests.support.net.client.world import ClusterEnv, with_cluster
 from tests.support.plugins.tiers import costly
 
 World = tercet.SimulatedWorld
@@ -252,3 +259,89 @@ def test_serve_waits_for_a_member_that_restarts_behind_a_balancer(key: str | Non
                 assert await caller.at(keys[0]).call(Worker.whose) == "w"
 
     simulate(test)
+
+
+def test_serve_waits_for_a_balancer_that_still_tries_a_dead_member() -> None:
+    async def test(world: World) -> None:
+        def members() -> Iterator[str]:
+            while world.now < began + TIMEOUT / 2:
+                yield "app"  # nothing listens there
+            yield from ("app", "n1")
+
+        await start_balancer(world, ["n1"], members())
+        began = world.now
+        async with tercet.connect("balancer:2379") as db, db.serve(Worker(), "w"):
+            assert world.now > began + TIMEOUT / 2
+
+    simulate(test)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_unexplained"),
+    [
+        (NoWelcome(), True), (ConnectionResetError(), True), (None, False), (CannotRelay(), False),
+        (ConnectionRefusedError(), False), (TimeoutError(), False), (OtherCluster(), False),
+    ],
+)  # fmt: skip
+def test_only_a_closed_link_may_mean_a_proxy(error: OSError | None, is_unexplained: bool) -> None:
+    assert attachment._is_unexplained(error) is is_unexplained
+
+
+def test_serve_accepts_the_welcome_of_the_previous_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(_: World) -> None:
+        async with tercet.connect() as callee, tercet.connect() as caller:
+            await callee.put("key", "value")  # it learns its incarnation
+            async with callee.serve(Worker("w"), "w"):
+                assert await caller.at("w").call(Worker.whose) == "w"
+
+    monkeypatch.setattr(relay, "Welcome", lambda *fields, **_: Welcome(*fields[:3]))
+    simulate(test)
+
+
+def test_serves_without_a_link_share_one_test_for_each_failed_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    tested = []
+    original = Connector.reaches_grpc_server
+
+    async def record(connector: Connector, url: str) -> bool:
+        tested.append(url)
+        return await original(connector, url)
+
+    async def test(world: World) -> None:
+        # Like a member at its limit, it closes each connection after the first one. Nothing listens on "app".
+        await start_balancer(world, ["n1", *["app"] * 1000], ["app"])
+        async with tercet.connect("balancer:2379") as db, background() as start:
+            serves = [start(serve_forever, db, Worker(), key) for key in "abcde"]
+            assert {type(await serve.wait()) for serve in serves} == {tercet.Unavailable}
+
+    monkeypatch.setattr(Connector, "reaches_grpc_server", record)
+    simulate(test)
+    assert 1 <= len(tested) <= 12
+
+
+def test_serve_of_an_idle_client_follows_a_restore() -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            snapshot = await save_snapshot(db)
+            async with db.serve(Worker()):
+                pass
+            await trio.sleep(2 * CACHE_SECONDS + 1)  # no watch is left that would reconnect
+            await restore_snapshot(env, snapshot)
+            async with env.connect(timeout=20) as caller:
+                await caller.put("key", "value")
+                async with db.serve(Worker("w")):
+                    [key] = await caller.served(Worker)
+                    assert await caller.at(key).call(Worker.whose) == "w"
+
+    with_cluster(test, options={"heartbeat_interval_ms": 1000, "election_timeout_ms": 5000})
+
+
+@pytest.mark.parametrize("key", ["w", None])
+def test_serve_reports_a_replaced_cluster(key: str | None) -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db:
+            await restore_snapshot(env, await save_snapshot(db), token="other")
+            with pytest.raises(tercet.ClusterMismatch):
+                async with db.serve(Worker(), key):
+                    await trio.sleep(TIMEOUT)
+
+    with_cluster(test)
