@@ -33,6 +33,11 @@ PROGRAMS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _programs_on_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+
+
 def printed(text: str, arguments: list[str], environment: dict[str, str] | None = None) -> str:
     output = io.StringIO()
     with pytest.MonkeyPatch.context() as patch:
