@@ -175,7 +175,6 @@ net/statemachine/calls/crash_guard.py:
   CrashGuard._set_running: Disk faults do not affect simulated call records.
 net/statemachine/errors.py:
   typed_error_of: Simulated clients share a process with the members, so they have every error class.
-  _find_error_class: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator/quota.py:
   _net_growth: A command must clear a table while the database is full, which is rare.
 net/statemachine/evaluator/timer_runner.py:
