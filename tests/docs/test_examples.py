@@ -119,7 +119,7 @@ def copy_fleet(directory: Path, *, is_fenced: bool) -> None:
 
 
 def test_late_write_of_a_former_session_harms_the_fleet_only_without_held(tmp_path: Path) -> None:
-    arguments = ("-k", "converges", "--tercet-replay", "0,slow-sender@0+9000:east=9000~send15:east/n1")
+    arguments = ("-k", "converges", "--tercet-replay", "0,slow-sender@0+9000:east=9000~send16:east/n1")
     copy_fleet(tmp_path, is_fenced=False)
     report = run_pytest(tmp_path, *arguments)
     assert "AssertionError: a former session" in report, report
