@@ -66,6 +66,7 @@ class Recorder:
         self.invoked = 0  # the number of operations that have begun
         self.last_error = ""  # error of the last finished operation; "" after a success
         self.was_database_full = False  # whether a full database has caused that error
+        self.full_rejections = 0  # the operations that a full database has rejected
         self.shared: dict[str, Any] = {}  # state shared between cooperating clients
         self.newest_revision = 0  # the highest revision in any response
         self.compacted_revision = 1  # that of the last successful compaction
@@ -159,6 +160,7 @@ class Recorder:
         except Rejected as error:
             self.last_error = str(error)
             self.was_database_full = is_caused_by_full_database(error)
+            self.full_rejections += self.was_database_full
             self._record_completion(number, outcome="fail", returned=time(now()), error=str(error))
             return None, True
         except OutcomeUnknown as error:

@@ -9,12 +9,15 @@ import trio
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.campaign.constraints import parse_constraints
 from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
+from tercet.jepsen_like.campaign.planner import campaign_plans
 from tercet.jepsen_like.history.format import Operation
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.jepsen_like.workloads.features.concurrency.lock_waiters import _WaitQueueModel
 from tercet.jepsen_like.workloads.pacing import Pacing
+from tercet.net.client.recipes.spread.participant import Participant
 from tercet.net.client.rpc.client import RpcClient
 from tercet.net.common.fairness import Shares
 from tercet.net.common.request_memory import HOLD_SECONDS
@@ -140,6 +143,21 @@ def test_full_database_excuses_a_v2_workload_after_healing(monkeypatch: pytest.M
     )
     assert any("space exceeded" in one.error for one in record.history.operations)
     assert outcome.verdict == "valid", outcome.reason
+
+
+def test_failing_task_of_spread_may_stay_in_a_full_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_database_full = Participant.is_database_full
+    answers = []
+
+    async def record_answer(participant: Participant) -> bool:
+        answers.append(await is_database_full(participant))
+        return answers[-1]
+
+    monkeypatch.setattr(Participant, "is_database_full", record_answer)
+    [plan] = campaign_plans([918_155], parse_constraints(workloads="spread,spread-table"))
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert any(answers)
 
 
 TRANSACTIONS: Final = Plan(

@@ -267,12 +267,15 @@ class _Block:
             return next(runs, None)
 
         failures = 0
+        full_rejections = self.feature.recorder.full_rejections
         async with self._step("a task's failures", moves=1):
             while failures < _FAILURES_MAX and (run := current_run()):
                 await self._end_task(run, "raise")
                 await self._wait_for_successors("the next task of a failed key", [run])
                 failures += 1
-            has_stayed = current_run() is not None
+            # A node keeps its key in a full database, where no other node could take it.
+            was_full = self.feature.recorder.full_rejections > full_rejections
+            has_stayed = current_run() is not None and not was_full
         if not self.is_table and not self.is_disturbed:  # an older task keeps a bucket on its node
             text = f"{self.name}/{first.key} has started again on the same node after {failures} failures"
             self.feature.check(not has_stayed, text, first.hold.since)
