@@ -631,10 +631,11 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
             reached.add("a contended lock")
         return earlier
 
-    async def load_and_record(backlog: Backlog) -> None:
-        await load(backlog)
+    async def load_and_record(backlog: Backlog) -> int:
+        revision = await load(backlog)
         if backlog._claims:
             reached.add("a claimed job")
+        return revision
 
     monkeypatch.setattr(WaitQueue, "_predecessors", predecessor_and_record)
     monkeypatch.setattr(Backlog, "_load", load_and_record)
