@@ -51,7 +51,7 @@ class _Scan:
 
     def children(self, task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
         """Return the tasks that a task awaits: directly, or in ``gather``, ``wait_for`` or ``TaskGroup``."""
-        future = _awaited_future(task)
+        future = awaited_future(task)
         if future is None:
             return []
         # The future of ``gather`` lists its tasks in ``_children``. Any other future may be a task itself.
@@ -255,7 +255,7 @@ class RepeatedCancellation:
         self._cancel()
         if not self._is_after_step_pending:
             self._is_after_step_pending = True
-            self._watched_future = _call_after_step(self._task, self._after_step)
+            self._watched_future = call_after_step(self._task, self._after_step)
 
     def _after_step(self, _: object = None) -> None:
         """Continue the burst after the task has run and suspended again."""
@@ -319,7 +319,7 @@ class _AnyioCancellation(RepeatedCancellation):
             self.start()  # the task cannot leave that shield, or this AnyIO's scopes cannot be reset
         elif not scope.cancel_called:
             self._scanner.deferred.add(scope)
-            _call_after_step(self._task, self._cancel_unless_shielded)
+            call_after_step(self._task, self._cancel_unless_shielded)
             scope.cancel()  # a worker thread may poll ``anyio.from_thread.check_cancelled``
 
     def _cancel_unless_shielded(self, _: object = None) -> None:
@@ -328,7 +328,7 @@ class _AnyioCancellation(RepeatedCancellation):
         if scope not in self._scanner.deferred:
             return  # ``start`` has made it last
         if self._is_in_shield() and not self._task.done():
-            _call_after_step(self._task, self._cancel_unless_shielded)
+            call_after_step(self._task, self._cancel_unless_shielded)
             return
         self._scanner.deferred.remove(scope)
         if scope._cancel_handle is not None:
@@ -502,14 +502,14 @@ def _imported_anyio() -> Any:
     return anyio if is_complete and not IGNORES_ANYIO.get() else None
 
 
-def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
+def awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     """Return the future that a suspended task awaits, or None if the task is about to run."""
     return getattr(task, "_fut_waiter", None)
 
 
-def _call_after_step(task: asyncio.Task[Any], callback: Callable[..., None]) -> asyncio.Future[Any] | None:
+def call_after_step(task: asyncio.Task[Any], callback: Callable[..., None]) -> asyncio.Future[Any] | None:
     """Call back right after the task's next step, whose own callback is older. Return what it awaits."""
-    future = _awaited_future(task)
+    future = awaited_future(task)
     if future is None:
         task.get_loop().call_soon(callback)
     else:

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from tercet.net.common.turns import Place, Turns
 
-from .asyncio_cancellation import UncancellableFuture
+from .asyncio_cancellation import UncancellableFuture, awaited_future, call_after_step
 
 _TURNS: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Turns]()
 
@@ -56,6 +56,14 @@ class _AsyncioWaits:
         if place.waiter is not None and not place.waiter.get_loop().is_closed():
             place.waiter.set_result(True)
         place.waiter = None
+
+
+def call_after_turn(task: asyncio.Task[Any], function: Callable[[], object]) -> None:
+    """Call a function now, or, if the task waits for a turn, once it has run the step that was due."""
+    if isinstance(awaited_future(task), _Turn):
+        call_after_step(task, lambda *_: call_after_turn(task, function))
+    else:
+        function()
 
 
 def asyncio_turns(now: Callable[[], float]) -> Turns:

@@ -38,7 +38,11 @@ def run(request: pytest.FixtureRequest, library: str, tmp_path: Path) -> Run:
     return partial(anyio.run, main, backend=library)
 
 
-def test_task_that_deletes_its_row_gets_the_result_and_runs_once(run: Run) -> None:
+def test_task_that_deletes_its_row_gets_the_result_and_runs_once(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.net.common.turns.SLICE_SECONDS", 1e-6)  # each result waits for a turn
+
     async def scenario(db: tercet.Client) -> None:
         tasks: Any = Tasks()
 
