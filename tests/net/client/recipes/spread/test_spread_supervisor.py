@@ -149,10 +149,14 @@ def test_new_node_settles_early_only_after_a_departure(end: str, shares: dict[st
 
 def test_tasks_that_have_cost_the_lease_by_starting_together_all_run_under_the_next_one() -> None:
     async def scenario(db: tercet.Client, tasks: Any) -> None:
-        async def task(key: int, held: tercet.LockHandle) -> None:
-            leases.add(held.lease.id)
+        async def compute() -> None:
             await anyio.sleep(0.5)
             time.sleep(0.03)  # noqa: ASYNC251
+
+        async def task(key: int, held: tercet.LockHandle) -> None:
+            leases.add(held.lease.id)
+            async with anyio.create_task_group() as children:  # these take no turns
+                children.start_soon(compute)
             await tasks.run("x", key, held)
 
         async with db.spread("work", Jobs.rows, task, ttl=2):
