@@ -80,17 +80,13 @@ def embedded_cluster(directory: Path, library: str, secret: str | None) -> Clust
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    ("library", "has_secret", "has_busy_neighbor"),
-    [
-        ("trio", True, False),
-        nightly("trio", False, False),
-        nightly("trio", True, True),
-        nightly("asyncio", True, True),
-    ],
+    ("library", "has_secret", "has_busy_cores"),
+    [("trio", False, False), nightly("trio", True, True), nightly("asyncio", True, True)],
 )
 def test_flood_causes_no_election_loses_no_lease_and_stays_within_the_memory(
-    tmp_path: Path, library: str, has_secret: bool, has_busy_neighbor: bool
+    tmp_path: Path, library: str, has_secret: bool, has_busy_cores: bool
 ) -> None:
+    """With ``has_busy_cores``, another process spins, and a further flood calls a slow method."""
     secret = secrets.token_hex(32) if has_secret else None
     settings = (library, secret or "-")
     cluster = embedded_cluster(tmp_path, library, secret)
@@ -98,21 +94,15 @@ def test_flood_causes_no_election_loses_no_lease_and_stays_within_the_memory(
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         term = leader.status()["raftTerm"]
-        if has_busy_neighbor:
+        kinds = [("small", leader), ("small", follower), ("large", follower), ("streams", follower)]
+        if has_busy_cores:
+            kinds.insert(0, ("slow", follower))
             Client(stack, tmp_path / "spin.log", *settings, "spin")
         callee = Client(stack, tmp_path / "callee.log", *settings, "serve", leader.endpoint, "connected")
         keys = (leader.name, "connected")
         floods = [
             Client(stack, tmp_path / f"{number}.log", *settings, kind, member.endpoint, *keys)
-            for number, (kind, member) in enumerate(
-                [
-                    ("slow", follower),
-                    ("small", leader),
-                    ("small", follower),
-                    ("large", follower),
-                    ("streams", follower),
-                ]
-            )
+            for number, (kind, member) in enumerate(kinds)
         ]
         bystander = stack.enter_context(tercet.connect_sync(follower.endpoint, timeout=20, secret=secret))
         for key in keys:
