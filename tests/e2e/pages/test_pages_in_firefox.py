@@ -28,16 +28,14 @@ RIGHT_ARROW = "\ue014"
 
 
 @pytest.fixture(scope="module")
-def firefox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Firefox]:
+def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Firefox]:
     with open_firefox(tmp_path_factory.mktemp("profile")) as browser:
         yield browser
 
 
-@pytest.fixture
-def page(firefox: Firefox) -> Iterator[Firefox]:
-    firefox.resize(1280, 720)
-    yield firefox
-    firefox.open("about:blank")
+def show(page: Firefox, address: str) -> None:
+    page.open(address)
+    page.resize(1280, 720)  # on about:blank, this fails while Firefox replaces the page's process
 
 
 def first(selector: str, text: str = "") -> str:
@@ -57,7 +55,7 @@ def test_console_shows_the_leader_and_edits_a_key(page: Firefox, tmp_path: Path)
     with Cluster(tmp_path, 1, flags=["--enable-ui"]) as cluster:
         [member] = cluster.members
         put(member, "color", "red")
-        page.open(f"http://{member.endpoint}/ui")
+        show(page, f"http://{member.endpoint}/ui")
         page.wait(f"/leader/i.test({TEXT})")
         page.click(first("nav a", "Keys"))
         page.click(first("[role=treeitem]", "color"))
@@ -92,7 +90,7 @@ def test_console_opens_under_a_secret(tmp_path: Path, monkeypatch: pytest.Monkey
     [member] = cluster.members
     member.program = program
     with cluster, open_firefox(tmp_path / "profile") as page:
-        page.open(f"https://{member.endpoint}/ui")
+        show(page, f"https://{member.endpoint}/ui")
         page.wait(f"/leader/i.test({TEXT})")
         assert page.evaluate("problems") == []
 
@@ -100,7 +98,7 @@ def test_console_opens_under_a_secret(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_lesson_advances_to_its_last_stop(page: Firefox, tmp_path: Path) -> None:
     play = play_view(play_lesson(load_lesson("election")))
     (tmp_path / "lesson.html").write_text(render_page([play]), encoding="utf-8")
-    page.open((tmp_path / "lesson.html").as_uri())
+    show(page, (tmp_path / "lesson.html").as_uri())
     page.wait("document.body.dataset.stop === '0'")
     stops = sum(len(stage.stops) + bool(stage.question) for stage in play.stages)
     for stop in range(1, stops):
@@ -111,7 +109,7 @@ def test_lesson_advances_to_its_last_stop(page: Firefox, tmp_path: Path) -> None
 
 @pytest.mark.nightly
 def test_campaign_links_to_a_report_whose_player_opens(page: Firefox, tmp_path: Path) -> None:
-    page.open((write_campaign(tmp_path) / "campaign.html").as_uri())
+    show(page, (write_campaign(tmp_path) / "campaign.html").as_uri())
     page.click(first(".runs a"))
     page.wait("location.pathname.endsWith('report.html') && document.readyState === 'complete'")
     assert page.evaluate(f"{first('.folder')}.textContent") == f"{tmp_path}/seed-2/"
@@ -124,6 +122,6 @@ def test_campaign_links_to_a_report_whose_player_opens(page: Firefox, tmp_path: 
 
 def test_page_of_a_failed_test_draws_its_messages(page: Firefox, tmp_path: Path) -> None:
     (tmp_path / "test.html").write_text(page_of(long_run(20)), encoding="utf-8")
-    page.open((tmp_path / "test.html").as_uri())
+    show(page, (tmp_path / "test.html").as_uri())
     page.wait("document.querySelectorAll('#diagram .flight').length > 0")
     assert_fits_a_phone_without_errors(page)
