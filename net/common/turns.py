@@ -164,7 +164,7 @@ class Turns:
                     result: T = end.value
                     return result
                 finally:
-                    error = None
+                    value = error = None  # either may hold an exception whose traceback refers to this frame
                     self._charge(place.party, started_at)
                 try:
                     value = yield request
