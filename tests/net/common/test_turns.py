@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from importlib.util import find_spec, module_from_spec
 from typing import Any
+from weakref import WeakSet
 
 import anyio
 import pytest
@@ -270,3 +272,21 @@ def test_keyboard_interrupt_cannot_strike_between_a_step_and_its_wait() -> None:
 
     trio.run(main)
     assert set(protections) == {True}
+
+
+@on_loops
+async def test_variables_of_a_cancelled_task_are_freed_without_the_garbage_collector(loop: Loop) -> None:
+    events = WeakSet[anyio.Event]()
+
+    async def wait() -> None:
+        events.add(event := anyio.Event())
+        await event.wait()
+
+    gc.disable()
+    try:
+        with anyio.move_on_after(0.001):
+            await loop.paced(Party(), wait)
+        await anyio.lowlevel.checkpoint()
+        assert not events
+    finally:
+        gc.enable()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
 from unittest import mock
+from weakref import WeakSet
 
 import anyio
 import pytest
@@ -253,3 +255,23 @@ def test_task_that_awaits_a_cancelled_future_fails_unlike_one_that_is_cancelled(
     run(partial(scenario, True))
     with pytest.raises(Exception, match="but was not cancelled"):
         run(partial(scenario, False))
+
+
+def test_variables_of_a_cancelled_task_are_freed_without_the_garbage_collector() -> None:
+    events = WeakSet[asyncio.Event]()
+
+    async def work(key: str, held: tercet.LockHandle) -> None:
+        events.add(event := asyncio.Event())
+        await event.wait()
+
+    async def scenario(db: tercet.Client) -> None:
+        gc.disable()
+        try:
+            async with db.spread("work", ["a"], work):
+                await asyncio.sleep(1)
+                assert events
+            assert not events
+        finally:
+            gc.enable()
+
+    run(scenario)
