@@ -40,7 +40,7 @@ from tercet.core.remote.frames import (
     Start,
 )
 from tercet.core.remote.keys import service_prefix
-from tercet.core.remote.packets import SILENCE_SECONDS, TO_CALLEE, TO_CALLER, Link
+from tercet.core.remote.packets import ACCEPT, SILENCE_SECONDS, TO_CALLEE, TO_CALLER, Link
 
 from tests.support.core.remote.network import (
     INSTANCE,
@@ -99,6 +99,7 @@ class Tap:
     def __init__(self, process: Process) -> None:
         #: By circuit: when the process sent the latest ping whose answer it has received.
         self.answered_at: dict[int, float] = defaultdict(lambda: -inf)
+        self.accepts: Counter[int] = Counter()  # by circuit
         self._network = process.network
         self._pinged_at: dict[tuple[int, int], float] = {}
         self._splitters: dict[Link, Link] = defaultdict(lambda: Link([]))
@@ -113,6 +114,10 @@ class Tap:
 
     def _on_write(self, link: Link, data: bytes) -> None:
         for packet in packets_in(data):
+            if packet.kind == ACCEPT:  # a late ``Open`` may reuse the ID of a closed circuit
+                self.accepts[packet.circuit] += 1
+                self._sizes[packet.circuit].clear()
+                self._acknowledged[packet.circuit] = 0
             if packet.kind not in (TO_CALLEE, TO_CALLER):
                 continue
             frames = packet.batch().frames
@@ -612,3 +617,22 @@ def test_each_interruption_of_a_busy_circuit_keeps_the_promises() -> None:
         "a call took a shortcut",
         "a circuit closed during a stream",
     }
+
+
+def test_late_open_of_a_closed_circuit_starts_a_new_window() -> None:
+    machine = CallsMachine()
+    machine.begin(is_open=False, allows_faults=True, has_shortcuts=False)
+    machine.flood_and_cancel(items=None, steps=0)
+    machine.freeze_or_resume(node=0)
+    machine.interrupt_a_busy_circuit(None, (10,), 0, "cancel")
+    machine.stop(member=0, steps=0)
+    machine.freeze_or_resume(node=0)
+    machine.interrupt_a_busy_circuit(None, (10,), 0, "revocation")
+    machine.freeze_or_resume(node=4)
+    machine.flood_and_cancel(items=None, steps=2)
+    machine.freeze_or_resume(node=0)
+    machine.stop(member=1, steps=0)
+    machine.freeze_or_resume(node=0)
+    machine.interrupt_a_busy_circuit(None, (10,), 0, "cancel")
+    machine.teardown()
+    assert max(machine.taps[machine.network.processes[1]].accepts.values()) == 2
