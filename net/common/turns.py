@@ -42,12 +42,13 @@ _WOKEN_MAX: Final = 256
 class Party:
     """The tasks that share one place in the turns."""
 
-    __slots__ = ("hurried", "line", "step_seconds", "used_seconds")
+    __slots__ = ("head_start_seconds", "hurried", "line", "step_seconds", "used_seconds")
 
     def __init__(self) -> None:
         self.line: OrderedDict[Place, None] = OrderedDict()
         self.used_seconds = 0.0  # only the differences between the waiting parties matter
         self.step_seconds = _FIRST_ESTIMATE_SECONDS  # an estimate for its next step
+        self.head_start_seconds = 0.0  # for that step only: the unused time of slices that had no room for it
         self.hurried: Party | None = None  # that of its tasks after ``Turns.hurry``
 
 
@@ -213,6 +214,7 @@ class Turns:
             # A party saves up at most a slice, so it precedes all that flood only with short steps.
             earliest = self._virtual_seconds - SLICE_SECONDS + party.step_seconds
             party.used_seconds = max(party.used_seconds, earliest)
+            party.head_start_seconds = 0.0
             self._waiting[party] = None
         party.line[place] = None
         if self._scheduler is None:
@@ -244,7 +246,7 @@ class Turns:
         """Wake the tasks whose steps probably fit into a slice, and at least one."""
         if self._passed_over is not None:
             # It gets the rest of the last slice, or a trickle of short steps would starve long ones.
-            self._passed_over.used_seconds -= max(SLICE_SECONDS - self._used_seconds, 0)
+            self._passed_over.head_start_seconds += max(SLICE_SECONDS - self._used_seconds, 0)
         self._used_seconds = 0.0
         self._first = self._passed_over = None
         least_seconds = min(party.used_seconds for party in self._waiting)
@@ -255,6 +257,10 @@ class Turns:
             if planned_seconds > SLICE_SECONDS and self._first is not None:
                 self._passed_over = party
                 return
+            if party.head_start_seconds:
+                # It pays for the whole step, or it would keep passing other floods. The trickle catches up.
+                party.head_start_seconds = 0.0
+                self._virtual_seconds = max(self._virtual_seconds, party.used_seconds)
             place = next(iter(party.line))
             self._first = self._first or place
             self._leave(place)
@@ -268,7 +274,7 @@ def _in_order_of_turns(parties: list[Party]) -> Iterator[Party]:
     slice of the earliest finish, a party whose steps were short is first, then the shortest line, and then
     the last of ``parties``, which has joined last.
     """
-    finishes = [party.used_seconds + party.step_seconds for party in parties]
+    finishes = [party.used_seconds + party.step_seconds - party.head_start_seconds for party in parties]
     tied = min(finishes) + SLICE_SECONDS
 
     def rank(number: int) -> tuple[float, bool, int, int]:

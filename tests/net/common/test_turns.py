@@ -129,6 +129,22 @@ async def test_long_steps_get_the_time_that_short_ones_leave_unused(loop: Loop) 
 
 
 @on_loops
+async def test_floods_share_the_time_that_short_steps_leave_unused(loop: Loop) -> None:
+    async def trickle() -> None:
+        while len(loop.order) < 40:
+            await anyio.lowlevel.checkpoint()
+
+    async with anyio.create_task_group() as group:
+        for _ in range(3):
+            group.start_soon(loop.paced, Party(), trickle)
+        for name, seconds in (("long", 0.02), ("longer", 0.05)):
+            party = Party()
+            for _ in range(40):
+                group.start_soon(loop.paced, party, loop.compute, name, seconds)
+    assert 10 <= loop.order[:40].count("longer") <= 13
+
+
+@on_loops
 async def test_task_that_is_hurried_in_line_passes_its_party(loop: Loop) -> None:
     party = Party()
     urgent = Place(party)
