@@ -214,6 +214,6 @@ ERRORS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENAMETOOLONG", "EINVAL", "EB
 
 
 @pytest.mark.parametrize(("seed", "examples"), [(1, 10), costly(2, 60)])
-def test_simulated_calls_have_the_results_of_real_ones(seed: int, examples: int) -> None:
+def test_simulated_calls_have_the_results_of_the_system(seed: int, examples: int) -> None:
     # Shrinking would take minutes, and a failure names its call.
     search_model(FileCalls, ERRORS, seed=seed, examples=examples, steps=50, phases=[Phase.generate])

@@ -46,7 +46,7 @@ def test_bytes_arrive_in_order_followed_by_eof(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("machine", "has_socket"), [("real", True), ("simulated", False)], indirect=["machine"]
+    ("machine", "has_socket"), [("real", portable.IS_UNIX), ("simulated", False)], indirect=["machine"]
 )
 def test_detached_connection_sends_and_receives_without_a_wait(machine: Machine, has_socket: bool) -> None:
     async def body(world: World) -> None:
