@@ -44,7 +44,7 @@ from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client.holding import lease
-from tercet.net.client.holding.handle import LockHandle
+from tercet.net.client.holding.handle import KeyFence
 from tercet.net.client.keys.transaction import Transaction
 from tercet.net.client.keys.txn_builder import Key
 from tercet.net.client.recipes import barrier
@@ -205,7 +205,9 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "semaphore": lambda patch: patch.setattr(WaitQueue, "_predecessors", do_nothing),
     "machine-events": lambda patch: patch.setattr(subscriptions, "_why_not_acknowledged", lambda *_: None),
     "machine-timers": lambda patch: patch.setattr(TimerQueue, "retry", lambda *_: None),
-    "client-leases": lambda patch: patch.setattr(LockHandle, "conditions", lambda _: []),
+    "client-leases": lambda patch: patch.setattr(
+        KeyFence, "conditions", lambda fence: [Compare.version(fence.key, ">", -1)]
+    ),
     "machines": _keep_deleted_rows,
     "exactly-once": lambda patch: patch.setattr(transaction.Transaction, "run", _keep_effects),
     "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
@@ -218,7 +220,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "auto-compaction": lambda patch: patch.setattr(Compactor, "compact", do_nothing),
     "permissions": _look_at_first_keys,
     "queues": lambda patch: patch.setattr(
-        LockHandle, "is_held", lambda held: Compare.version(held.key, "=", 0)
+        KeyFence, "conditions", lambda fence: [Compare.version(fence.key, "=", 0)]
     ),
     "large-range": _forget_pins,
     "heavy-writes": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
@@ -367,8 +369,9 @@ def test_driver_checker_finds_writes_of_a_deposed_leader(mutation: str, scan: Sc
         )
         for seed in scan(range(1, 40))
     )  # fmt: skip
-    outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.verdict != "valid")
-    assert ("driver", "writes follow their state") in [one.cause() for one in outcome.violations]
+    # In some runs, the writes fail another check first.
+    causes = (one.cause() for outcome, _ in map(run_plan, plans) for one in outcome.violations)
+    assert ("driver", "writes follow their state") in causes
 
 
 @pytest.mark.nightly

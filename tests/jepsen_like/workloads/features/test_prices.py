@@ -64,8 +64,8 @@ def test_missing_check_of_the_version_is_found(
 
 @pytest.mark.nightly
 def test_unconverted_result_of_an_idempotency_key_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    function = "tercet.net.statemachine.calls.idempotency.stored_result_for"
-    monkeypatch.setattr(function, lambda active, calls, result, version: result)
+    function = "tercet.net.statemachine.calls.repeats.stored_result_for"
+    monkeypatch.setattr(function, lambda active, calls, result, *_: result)
     assert any("a caller of version" in run_rollout(seed).reason for seed in SEEDS)
 
 
