@@ -78,7 +78,8 @@ class Flooded:
 
     async def _work(self) -> bytes:
         flood = self._flood
-        if flood.resumes_together or not (flood.step_seconds or flood.kilobytes_per_second):
+        uses_link = flood.kilobytes_per_second and (flood.result_bytes or not flood.is_stream)
+        if flood.resumes_together or not (flood.step_seconds or uses_link):
             await sleep(2 - now() % 2)
         if flood.step_seconds:
             time.sleep(flood.step_seconds)  # noqa: ASYNC251
