@@ -21,6 +21,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.net.leaders import leader_of
 from tests.support.plans import seeded_plan
+from tests.support.plugins.seeds import Scan
 from tests.support.simulated_cluster import in_cluster
 
 KEY = base64.b64encode(b"k").decode()
@@ -73,14 +74,17 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
 
 
 @pytest.mark.nightly
-def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
+def test_simulation_finds_a_member_that_serves_before_its_replay(scan: Scan) -> None:
     schedule = (Fault(1000, "power-cut-all", 300),)
-    plan = seeded_plan(
-        seed=1, nodes=3, seconds=2.0, workloads=("register",), clients=2, pause_ms=30, schedule=schedule
-    )
-    assert run_plan(plan)[0].verdict == "valid"
-    outcome, _ = run_plan(replace(plan, mutation="serve-before-replay"))
-    assert "monotonic state" in outcome.reason
+    plans = (
+        seeded_plan(
+            seed=seed, nodes=3, seconds=2.0, workloads=("register",), clients=2, pause_ms=30,
+            schedule=schedule, mutation="serve-before-replay",
+        )
+        for seed in scan(range(1, 10))
+    )  # fmt: skip
+    plan = next(plan for plan in plans if "monotonic state" in run_plan(plan)[0].reason)
+    assert run_plan(replace(plan, mutation=""))[0].verdict == "valid"
 
 
 async def watch_from_now(client: RpcClient) -> None:

@@ -224,7 +224,9 @@ def cross_all(active_type: Typed, own_type: Typed, *, adds_only_defaults: bool =
                 sent = own.value if name.endswith("argument") else active.value
                 may_ignore = crossing.may_ignore or adds_only_defaults
                 for value in values:
-                    assert arrives_equal(sent, value, may_ignore=may_ignore), (name, sent, value)
+                    # As in a dict, -0.0 and 0.0 are one key.
+                    is_zero = name == "key of spread" and "-0.0" in repr(sent) and sent == value
+                    assert is_zero or arrives_equal(sent, value, may_ignore=may_ignore), (name, sent, value)
                     arrived.add(name)
 
     tercet.SimulatedWorld(1, members=1, machines=[active.machine]).run(test)

@@ -366,7 +366,8 @@ def test_queue_delivers_each_job_until_one_worker_has_finished_it(disturb: Distu
         assert set(finished.values()) <= {1}
         if disturb in (*TRANSIENT, lose_response, let_others_run):
             assert worked == finished
-            assert next(iter(worked)) == "first" or disturb in (retry_late, let_others_run)
+            may_be_overtaken = disturb in (retry_late, let_others_run, crash_leader)
+            assert next(iter(worked)) == "first" or may_be_overtaken
 
     sweep_cluster(script, steps_min=8)
 

@@ -501,6 +501,9 @@ class JobModel:
             self._wait(job, end)
         elif job.update is None or job.update.place == job.place:
             self._wait(job, self.jittered(job.key, self.now + delay, min(self.now + 1.5 * delay, end)))
+        is_cut_short = job.since == end if delay and end > self.now else end < self.now + delay
+        if is_cut_short and ending is not Ending.STOPPED:
+            job.arrivals[-1] = next(self.numbers)
         self._apply_pending_update(job)
 
     # ---- obstacles
