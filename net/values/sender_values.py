@@ -48,7 +48,8 @@ def as_sender_means(
                 raise ValueError(f"the argument {name} has the int {part}, which its float would round")
             if attribute := _replaced_unset_attribute(part, sent, read):
                 raise ValueError(f"the argument {name} has UNSET for {attribute}, which has another default")
-            added_bytes += _add_defaults(part, sent, read, read_default)
+            if isinstance(part, dict):
+                added_bytes += _add_defaults(part, _changed_defaults(sent, read), read, read_default)
             if added_bytes > ADDED_BYTES_MAX:
                 raise ValueError(f"the arguments omit more than {ADDED_BYTES_MAX:,} bytes of other defaults")
             if sent.is_model and not read.is_model and isinstance(part, dict) and UNSET_KEY in part:
@@ -69,12 +70,14 @@ def rounded_integer(arguments: dict[str, Any], parameters: Mapping[str, Shape]) 
 def add_defaults_of_sender(data: Any, sender: Shape, receiver: Shape) -> None:
     """Give the records in plain msgpack ``data`` each omitted default that differs for the receiver."""
     for part, sent, read in typed_parts(data, Typed(sender), Typed(receiver)):
-        _add_defaults(part, sent, read, as_plain)
+        if isinstance(part, dict):
+            _add_defaults(part, _changed_stored_defaults(sent, read), read, as_plain)
 
 
 def has_other_dataclass_defaults(stored: Shape, declared: Shape) -> bool:
     """Return whether a default has changed in a stored record that may omit it, as a model never does."""
-    return any(_changed_defaults(old, new) for old, new in places(stored, declared) if not old.is_model)
+    pairs = places(stored, declared)
+    return any(_changed_stored_defaults(old, new) for old, new in pairs if not old.is_model)
 
 
 def typed_parts(data: Any, sender: Typed, receiver: Typed) -> Iterator[tuple[Any, Shape, Shape]]:
@@ -101,11 +104,11 @@ def _replaced_unset_attribute(data: Any, sent: Shape, read: Shape) -> str:
     return ""
 
 
-def _add_defaults(data: Any, sent: Shape, read: Shape, read_default: Callable[[bytes], Any]) -> int:
+def _add_defaults(
+    data: dict[Any, Any], defaults: Mapping[str, bytes], read: Shape, read_default: Callable[[bytes], Any]
+) -> int:
     """Complete one record, and return the encoded size of the defaults that it has gained."""
-    if not isinstance(data, dict):
-        return 0
-    omitted = {name: default for name, default in _changed_defaults(sent, read).items() if name not in data}
+    omitted = {name: default for name, default in defaults.items() if name not in data}
     data.update({name: read_default(default) for name, default in omitted.items()})
     if read.is_model:
         mark_unset(data, omitted)
@@ -121,15 +124,20 @@ def _changed_defaults(sent: Shape, read: Shape) -> dict[str, bytes]:
         own = sent.parts.get(name)
         if own is None or own.default is None or own.has_factory:
             continue
-        if other.has_factory:
-            # 0.3 describes one result of a factory like a fixed default, and sets ``is_model`` nowhere.
-            is_changed = sent.is_model or own.default == _NONE
-        else:
-            stays_absent = other.is_optional and other.default is None and not other.omitted  # a TypedDict
-            is_changed = other.default != own.default and not stays_absent
-        if is_changed:
+        stays_absent = other.is_optional and other.default is None and not other.omitted  # a TypedDict
+        if other.has_factory or (other.default != own.default and not stays_absent):
             changed[name] = own.default
     return changed
+
+
+def _changed_stored_defaults(stored: Shape, read: Shape) -> dict[str, bytes]:
+    """Like ``_changed_defaults``, but an old row may also lack an attribute that has a factory."""
+    # A schema of 0.3 has one result of a factory as if it were a fixed default, and ``is_model`` nowhere.
+    return {
+        name: default
+        for name, default in _changed_defaults(stored, read).items()
+        if not read.parts[name].has_factory or stored.is_model or default == _NONE
+    }
 
 
 def keeping_large_integers(decode: Callable[[Any], Any], annotation: Any) -> Callable[[Any], Any]:

@@ -338,6 +338,7 @@ def test_record_arrives_as_it_was_made_or_is_refused(examples: int) -> None:
     @example(Made("constructor", "without init", "without init"))
     @example(Made("partial JSON", "dataclass", "dataclass", wrapper="list"))
     @example(Made("unset fields", "model", "model"))
+    @example(Made("partial JSON", "model with factories", "dataclass"))
     def check(record: Made) -> None:
         places = cross_all(*record.pair(), adds_only_defaults=True) | store_all(*record.pair())
         reached.update((record.way, place) for place in places)
