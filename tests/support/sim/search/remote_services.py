@@ -179,6 +179,7 @@ async def detached_command(
     numbers = count(1)
 
     async def serve(db: tercet.Client) -> None:
+        commands.clear()  # they have ended with the previous process, even if it has run no cleanup
         async with anyio.create_task_group() as background:
             await keep_serving(Shell(None if is_correct else background, commands), db)
 
