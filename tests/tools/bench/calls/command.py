@@ -7,15 +7,18 @@ import os
 import secrets
 import subprocess
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
 import click
 
 from tercet.jepsen_like.real.port_reservation import held_ports
+from tercet.net.tls.authority import Authority
 
 from .loads import LOADS
 from tests.support.paths import ROOT
@@ -23,7 +26,9 @@ from tests.tools.bench.nodes import MEMBERS, Node
 from tests.tools.programs import VENV, make
 
 PACKAGES: Final = ROOT / VENV / "peers/site-packages"
-PEERS: Final = ("NATS", "grpcio")
+PLAIN_PEERS: Final = ("NATS", "grpcio")
+TLS_PEERS: Final = ("NATS, TLS", "grpcio, TLS")
+PEERS: Final = (*PLAIN_PEERS, *TLS_PEERS)
 HEADER: Final = (
     f"| System | {' | '.join(load.title for load in LOADS.values())} |\n|---|{'---:|' * len(LOADS)}"
 )
@@ -77,18 +82,33 @@ def _start_tercet(stack: ExitStack, setup: Setup) -> _System:
     return _System(caller, [node.pid for node in others])
 
 
+def _write_certificates(stack: ExitStack) -> str:
+    """Return a temporary directory with ``ca.crt``, ``server.crt`` and ``server.key``."""
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tercet-bench-")))
+    authority = Authority.create("benchmark", time.time(), days=1)
+    server = authority.sign("server", ["127.0.0.1"], time.time(), days=1)
+    (directory / "ca.crt").write_bytes(authority.pair.certificate)
+    (directory / "server.crt").write_bytes(server.certificate)
+    (directory / "server.key").write_bytes(server.key)
+    return str(directory)
+
+
 def _start_peer(stack: ExitStack, name: str) -> _System:
     module = f"{__package__}.peer_node"
     [port] = held_ports(1, stack)
+    system, _, _ = name.partition(",")
+    certificates = _write_certificates(stack) if name in TLS_PEERS else ""
     pids = []
-    if name == "NATS":
+    if system == "NATS":
         command = ["nats-server", "--addr", "127.0.0.1", "--port", str(port)]
+        if certificates:
+            command += ["--tlscert", f"{certificates}/server.crt", "--tlskey", f"{certificates}/server.key"]
         server = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
         stack.callback(server.kill)
         pids.append(server.pid)
-    callee = Node(stack, module, name, "callee", port)
+    callee = Node(stack, module, system, "callee", port, certificates)
     callee.call("ready")
-    return _System(Node(stack, module, name, "caller", port), [callee.pid, *pids])
+    return _System(Node(stack, module, system, "caller", port, certificates), [callee.pid, *pids])
 
 
 def measure(names: Sequence[str], rounds: int, scale: float = 1.0) -> dict[str, dict[str, float]]:
@@ -104,20 +124,23 @@ def measure(names: Sequence[str], rounds: int, scale: float = 1.0) -> dict[str, 
         for _ in range(rounds):
             for key, load in LOADS.items():
                 for name, system in systems.items():
-                    count = round(
-                        load.repeats * scale * (_GRPC_SHARES.get(key, 1) if name == "grpcio" else 1)
-                    )
+                    share = _GRPC_SHARES.get(key, 1) if name.startswith("grpcio") else 1
+                    count = round(load.repeats * scale * share)
                     if seconds := system.caller.call("sample", key, count, system.other_pids):
                         samples[name][key].append(seconds * 1e6)
     return {name: {key: median(values) for key, values in loads.items()} for name, loads in samples.items()}
 
 
 def table_rows(figures: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
-    """Yield a row for each system. A figure of Tercet is followed by the best peer's, divided by it."""
+    """Yield a row for each system. A figure of Tercet is followed by the best peer's, divided by it.
+
+    A setup with a secret is compared with the peers that use TLS, and any other with those that do not.
+    """
     for name, own in figures.items():
+        peers = TLS_PEERS if name in SETUPS and SETUPS[name].has_secret else PLAIN_PEERS
         cells = []
         for key in LOADS:
-            best = min((figures[peer][key] for peer in PEERS if peer in figures), default=0.0)
+            best = min((figures[peer][key] for peer in peers if peer in figures), default=0.0)
             figure = "" if key not in own else f"{own[key]:,.{1 if own[key] < 100 else 0}f}"
             has_ratio = figure and best and name not in PEERS
             cells.append(f"{figure} ({best / own[key]:.2f})" if has_ratio else figure)

@@ -1,13 +1,16 @@
-"""A process of NATS or grpcio, on uvloop. Its arguments are the system, a role and a port.
+"""A process of NATS or grpcio, on uvloop. Its arguments are the system, a role, a port, and a directory.
 
-Both encode values with msgspec. NATS has neither streams nor cancellation. It gets one message for each item,
-without backpressure, and a message that cancels the hanging call.
+The directory has the certificates for TLS, or is "". Both systems encode values with msgspec.
+NATS has neither streams nor cancellation. It gets one message for each item, without backpressure, and a
+message that cancels the hanging call.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 import sys
+from pathlib import Path
 from typing import Any, Final
 
 import anyio
@@ -42,9 +45,25 @@ class _GrpcStub:
         return self._state([])
 
 
-async def _run_grpc(role: str, address: str) -> None:
+def _grpc_channel(address: str, certificates: str) -> Any:
+    options = [("grpc.enable_http_proxy", 0)]
+    if not certificates:
+        return grpc.aio.insecure_channel(address, options)
+    credentials = grpc.ssl_channel_credentials(Path(certificates, "ca.crt").read_bytes())
+    return grpc.aio.secure_channel(address, credentials, options)
+
+
+def _grpc_listen(server: Any, address: str, certificates: str) -> None:
+    if not certificates:
+        server.add_insecure_port(address)
+        return
+    pair = [Path(certificates, name).read_bytes() for name in ("server.key", "server.crt")]
+    server.add_secure_port(address, grpc.ssl_server_credentials([pair]))
+
+
+async def _run_grpc(role: str, address: str, certificates: str) -> None:
     if role == "caller":
-        async with grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+        async with _grpc_channel(address, certificates) as channel:
             await serve_calls(Caller(_GrpcStub(channel)))
         return
     service = Service()
@@ -62,7 +81,7 @@ async def _run_grpc(role: str, address: str) -> None:
     handlers = {name: unary(getattr(service, name)) for name in ("size", "hang", "state")}
     handlers["lines"] = grpc.unary_stream_rpc_method_handler(write_lines, decode, encode)
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("service", handlers)])
-    server.add_insecure_port(address)
+    _grpc_listen(server, address, certificates)
     await server.start()
     await serve_calls(Idle())
 
@@ -104,8 +123,9 @@ class _NatsStub:
                 await self._client.publish(_SUBJECT, encode(["cancel"]))
 
 
-async def _run_nats(role: str, address: str) -> None:
-    client = await nats.connect(f"nats://{address}", reconnect_time_wait=0.2, error_cb=_ignore)
+async def _run_nats(role: str, address: str, certificates: str) -> None:
+    tls = ssl.create_default_context(cafile=f"{certificates}/ca.crt") if certificates else None
+    client = await nats.connect(f"nats://{address}", tls=tls, reconnect_time_wait=0.2, error_cb=_ignore)
     if role == "caller":
         await serve_calls(Caller(_NatsStub(client)))
         return
@@ -135,6 +155,6 @@ async def _ignore(_error: Exception) -> None:
 
 
 if __name__ == "__main__":
-    _, system, own_role, port = sys.argv
+    _, system, own_role, port, directory = sys.argv
     run = _run_nats if system == "NATS" else _run_grpc
-    anyio.run(run, own_role, f"127.0.0.1:{port}", backend_options={"use_uvloop": True})
+    anyio.run(run, own_role, f"127.0.0.1:{port}", directory, backend_options={"use_uvloop": True})

@@ -31,6 +31,16 @@ def test_ratio_is_that_of_the_best_peer_for_each_load() -> None:
     assert nats == "| NATS | 300 | 300 | 300 | 300 | 300 |"
 
 
+def test_setup_with_a_secret_is_compared_with_peers_that_use_tls() -> None:
+    figures = {
+        "Connected, asyncio, secret": {"one": 200.0},
+        "NATS": dict.fromkeys(LOADS, 100.0),
+        "NATS, TLS": dict.fromkeys(LOADS, 300.0),
+    }
+    own, *_ = table_rows(figures)
+    assert "| 200 (1.50) |" in own
+
+
 def test_documented_table_has_the_columns_and_systems_of_the_tool() -> None:
     _, _, rest = (DOCS / "performance.md").read_text(encoding="utf-8").partition(f"{HEADER}\n")
     documented = [row.split("|")[1].strip() for row in rest.partition("\n\n")[0].splitlines()]
