@@ -253,11 +253,20 @@ class _WireTypes:
         if origin is Final:
             return self.wire_type(arguments[0], enclosing_model)
         record = record_of(annotation)
-        if record is not None and record.kind in _REPLACEABLE_KINDS and has_models(annotation):
+        if record is not None and record.kind in _REPLACEABLE_KINDS and self._has_structs(annotation):
             return self._struct_for(annotation, record, tag_field=None)
         if enclosing_model is not None and isinstance(annotation, type):  # such as Pydantic's ``EmailStr``
             return _wire_class_in_model(annotation, enclosing_model)
         return annotation
+
+    def _has_structs(self, annotation: Any) -> bool:
+        """Return whether the wire type has a generated Struct at any level."""
+        return has_models(annotation) or any(map(self._drops_mark, records_in(annotation)))
+
+    def _drops_mark(self, record: Record) -> bool:
+        """Return whether a record would reject the mark of a model that a writer has had in its place."""
+        reads_stored_data = self._finds_unset_fields and not self._validate
+        return reads_stored_data and _is_strict_struct(record) and not record.cls.__struct_config__.array_like
 
     def _union_wire_type(self, alternatives: tuple[Any, ...], enclosing_model: Record | None) -> Any:
         """Return a union that msgspec can decode in place of a union with these alternatives.
@@ -316,10 +325,12 @@ class _WireTypes:
             options["forbid_unknown_fields"] = _forbids_unknown_fields(record)
             fields = [_with_unset_default(field, record) for field in fields]
         untyped_fields: list[Any] = []
-        if self._finds_unset_fields and _may_have_unset_fields(record):
+        finds_unset_fields = self._finds_unset_fields and _may_have_unset_fields(record)
+        if finds_unset_fields:
             fields = [
                 _with_unset_default(field, record) if _has_default(field) else field for field in fields
             ]
+        if finds_unset_fields or self._drops_mark(record):
             options["eq"] = False  # it may be in a set, although a mark has no hash
             untyped_fields.append((_MARK.name, _MARK.type, _struct_field(_MARK)))
         untyped_fields += [(field.name, Any, _struct_field(field)) for field in fields]
@@ -329,18 +340,23 @@ class _WireTypes:
         """Return the restorer for the Struct that ``_define_untyped_struct`` defines from these arguments."""
         # A user's default factory may return the same list each time. ``restore`` gives each record a copy.
         visited_fields = [
-            field.name for field in fields if has_models(field.type) or has_custom_factory(record, field)
+            field.name
+            for field in fields
+            if self._has_structs(field.type) or has_custom_factory(record, field)
         ]
+        drops_mark = self._drops_mark(record)
         build = _plan_unvalidated_builder(record)
         validate = _plan_validation(record, build) if self._validate and record.is_model else None
         # msgspec consumes the discriminator as a tag. This puts it back, at its position among the fields.
         template = dict.fromkeys(record.names) | tag if tag else None
 
-        if not visited_fields and template is None and validate is None:
+        if not visited_fields and template is None and validate is None and not drops_mark:
             return lambda struct, _: build(asdict(struct))
 
         def restore_record(struct: Any, exempt_models: Container[Any] | None) -> Any:
             values = asdict(struct)
+            if drops_mark:
+                del values[_MARK.name]
             for name in visited_fields:
                 values[name] = self.restore(values[name], exempt_models)
             if template is not None:

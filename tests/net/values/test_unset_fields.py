@@ -292,6 +292,16 @@ def test_struct_that_forbids_unknown_fields_reads_a_stored_model() -> None:
     assert Codec(STRICT, "draft").decode(encode(patch("name")())) == STRICT()
 
 
+def test_such_a_struct_reads_a_stored_model_inside_a_model_that_keeps_its_unset_fields() -> None:
+    def draft(part: Any) -> Any:
+        config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+        return pydantic.create_model("Draft", __config__=config, parts=(list[part], ...), note=(str, ""))
+
+    old = patch("name")
+    read = Codec(draft(STRICT), "draft").decode(encode(draft(old)(parts=[old()])))
+    assert (read.parts, read.model_fields_set) == ([STRICT()], {"parts"})
+
+
 def test_timer_has_no_mark_for_a_class_that_is_no_model() -> None:
     def shop(kind: Any) -> Any:
         def put(shop: Any, value: Any) -> None:
